@@ -459,6 +459,11 @@ impl Core {
     pub fn hold_deletion_for(&self, reader: Weak<dyn LocalReader>) {
         self.partitions.deletion_hold.serve(reader);
     }
+
+    /// Names the records that stay even if a full disk overrides [`Core::hold_deletion_for`].
+    pub fn hold_deletion_on_full_disk_for(&self, reader: Weak<dyn LocalReader>) {
+        self.partitions.full_disk_hold.serve(reader);
+    }
 }
 
 // === Routing ===

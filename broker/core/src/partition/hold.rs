@@ -82,7 +82,8 @@ impl ReaderHold {
 
 impl Partitions {
     /// Waits briefly until the records below `end` may be deleted, and returns whether they may.
-    /// While a disk is full they may in any case, because the reader needs room to make progress.
+    /// The reader needs room to make progress, so while a disk is full it keeps only the records
+    /// that an acknowledgement depends on.
     pub(crate) async fn release_below(&self, id: PartitionId, end: Offset) -> bool {
         let env = &self.node.env;
         let released = async {
@@ -99,6 +100,17 @@ impl Partitions {
         if env.timeout(RELEASE_WAIT_MAX, released).await.is_ok() {
             return true;
         }
+
+        self.is_any_disk_full() && self.kept_on_full_disk(id, end).await.is_none()
+    }
+
+    /// Returns the lowest offset below `end` that must stay even on a full disk.
+    pub(crate) async fn kept_on_full_disk(&self, id: PartitionId, end: Offset) -> Option<Offset> {
+        let from = self.full_disk_hold.needed_from(id, end).await?;
+        (from < end).then_some(from)
+    }
+
+    fn is_any_disk_full(&self) -> bool {
         let image = self.node.image();
         let faults = image.brokers.keys().map(|broker| image.disk_fault(*broker));
         faults

@@ -37,6 +37,8 @@ pub(crate) struct Partitions {
     topic_configs: Arc<TopicConfigs>,
     /// Keeps every kind of deletion away from the records that may still become retained messages.
     pub(crate) deletion_hold: ReaderHold,
+    /// The part of that hold which also applies while a disk is full.
+    pub(crate) full_disk_hold: ReaderHold,
 }
 
 // === impl Partitions ===
@@ -45,6 +47,7 @@ impl Partitions {
     pub(crate) fn new(node: Arc<LocalNode>, topic_configs: Arc<TopicConfigs>) -> Self {
         Self {
             deletion_hold: ReaderHold::new(&node.env),
+            full_disk_hold: ReaderHold::new(&node.env),
             node,
             failed: DashMap::default(),
             topic_configs,

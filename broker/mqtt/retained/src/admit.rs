@@ -62,7 +62,9 @@ pub struct Candidate {
     /// The bytes that the publish takes from the room for publishes in flight.
     bytes: usize,
     _setting: Option<Reservation>,
-    _clearing: Option<OwnedRwLockReadGuard<()>>,
+    clearing: Option<OwnedRwLockReadGuard<()>>,
+    /// The topic, if the publish may be acknowledged before its entry is stored.
+    pub(super) early_topic: Option<Arc<str>>,
     /// A guard that makes a SUBSCRIBE on the same connection wait for this publish.
     pub turn: Option<OwnedRwLockReadGuard<()>>,
 }
@@ -77,6 +79,17 @@ impl Admitted {
             room: Arc::new(Semaphore::new(room_bytes)),
             room_bytes,
         }
+    }
+
+    /// Whether the publishes in flight take at most a sixteenth of their room.
+    pub(super) fn has_ample_room(&self) -> bool {
+        self.room.available_permits() >= self.room_bytes - self.room_bytes / 16
+    }
+}
+
+impl Candidate {
+    pub(super) fn is_clearing(&self) -> bool {
+        self.clearing.is_some()
     }
 }
 
@@ -126,7 +139,8 @@ impl Retained {
             self.certifies(&publish.topic).then(|| Candidate {
                 bytes: 0,
                 _setting: None,
-                _clearing: None,
+                clearing: None,
+                early_topic: None,
                 turn: None,
             })
         }))
@@ -160,7 +174,8 @@ impl Retained {
             return Ok(Some(Candidate {
                 bytes: publish.topic.len() + publish.payload.len(),
                 _setting: setting,
-                _clearing: clearing,
+                clearing,
+                early_topic: None,
                 turn: None,
             }));
         }

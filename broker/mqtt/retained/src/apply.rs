@@ -146,6 +146,7 @@ impl Retained {
             return true;
         }
         let is_fresh = self.confirm_metadata(false).await;
+        self.store_acknowledged(filters).await;
         let is_reached = self.store.reach_all(indexes).await;
         self.find_deleted_topics().await;
         is_fresh && is_reached

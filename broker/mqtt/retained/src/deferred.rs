@@ -49,6 +49,14 @@ fn memory_of(topic: &str, derived: &Derived) -> usize {
     2 * topic.len() + bytes_of(&derived.records) + OVERHEAD_BYTES
 }
 
+/// Returns the text with which every topic begins that `filter` matches, or `None` if the filter
+/// has no wildcard.
+pub(super) fn prefix_of(filter: &str) -> Option<&str> {
+    let (prefix, _) = filter.split_once(['+', '#'])?;
+    // `a/#` also matches `a`.
+    Some(prefix.strip_suffix('/').unwrap_or(prefix))
+}
+
 // === impl DeferredTopics ===
 
 impl DeferredTopics {
@@ -60,11 +68,9 @@ impl DeferredTopics {
     pub(super) fn may_match(&self, filters: &[&str]) -> bool {
         let topics = self.0.lock();
         filters.iter().any(|filter| {
-            let Some((prefix, _)) = filter.split_once(['+', '#']) else {
+            let Some(prefix) = prefix_of(filter) else {
                 return topics.contains_key(*filter);
             };
-            // `a/#` also matches `a`.
-            let prefix = prefix.strip_suffix('/').unwrap_or(prefix);
             let mut later = topics.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
             later
                 .next()

@@ -18,6 +18,7 @@
 //!   turns.rs     keeps the retained publishes of one topic waiting while a will reads its value
 //!   derive.rs    from such a partition to entries
 //!   deferred.rs  the entries of QoS 0 messages, which wait in memory for their replacements
+//!   early_ack.rs  a single node's acknowledgements, which do not wait for their entries
 //!   certificates.rs  the entries of Sparkplug births
 //!   store.rs     `__mqtt_retained`; records.rs has its formats
 //!   apply.rs     from there to the index, and waiting for that
@@ -36,6 +37,7 @@ mod cache;
 mod certificates;
 mod deferred;
 mod derive;
+mod early_ack;
 mod index;
 mod join;
 mod limits;
@@ -72,6 +74,7 @@ use self::{
     certificates::NewCertificates,
     deferred::UnmarkedRecords,
     derive::LastValueTopics,
+    early_ack::{EarlyAcks, UnscannedRecords},
     index::Index,
     limits::RETAINED_LOADS_AT_ONCE,
     source::Source,
@@ -79,6 +82,7 @@ use self::{
 };
 pub use self::{
     admit::Candidate,
+    early_ack::EarlyAck,
     read::Page,
     records::{kafka_topic_of, with_user},
     source::Pending,
@@ -107,6 +111,8 @@ pub struct Retained {
     /// The charge of the deferred entries to the node's share for caches.
     deferred_lease: Mutex<MemoryLease>,
     unmarked: Arc<UnmarkedRecords>,
+    early_acks: EarlyAcks,
+    unscanned: Arc<UnscannedRecords>,
     last_value_topics: Mutex<LastValueTopics>,
     deleted_topics: Mutex<DeletedTopics>,
     /// The partitions for which no leader has answered a join. No subscription waits for these
@@ -213,6 +219,8 @@ impl Retained {
             deferred_bytes: AtomicUsize::new(0),
             deferred_lease: Mutex::new(caches.lease()),
             unmarked: Arc::new(UnmarkedRecords(retained.clone())),
+            early_acks: EarlyAcks::default(),
+            unscanned: Arc::new(UnscannedRecords(retained.clone())),
             last_value_topics: Mutex::default(),
             deleted_topics: Mutex::default(),
             unanswered: Mutex::default(),
@@ -228,6 +236,8 @@ impl Retained {
         self.recovered().await;
         let unmarked = Arc::downgrade(&self.unmarked);
         self.core.hold_deletion_for(unmarked);
+        let unscanned = Arc::downgrade(&self.unscanned);
+        self.core.hold_deletion_on_full_disk_for(unscanned);
         if let Some(tier) = self.core.tier() {
             let reader = Arc::downgrade(self);
             tier.uploads.set_local_reader(reader);

@@ -33,6 +33,18 @@ pub(crate) const RETAINED_IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 /// bounds the number of such publishes.
 pub(crate) const RETAINED_IN_FLIGHT_OVERHEAD_BYTES: usize = 4096;
 
+/// The time for which the entry of an acknowledged publish waits for others, as a multiple of the
+/// time that its record took to become durable. A publisher that sends one message at a time thus
+/// waits for about one sync of entries in this many messages.
+pub(crate) const RETAINED_LINGER_APPENDS: u32 = 16;
+
+/// The shortest time for which the entry of an acknowledged publish waits for others. The time of
+/// one append says little about a disk that has a write cache.
+pub(crate) const RETAINED_LINGER_MIN: Duration = Duration::from_millis(10);
+
+/// The longest time for which the entry of an acknowledged publish waits for others.
+pub(crate) const RETAINED_LINGER_MAX: Duration = Duration::from_secs(1);
+
 /// The memory of a node's deferred entries, unless a sixteenth of the node's budget is less. A
 /// source that exceeds the limit stores its entries.
 pub(crate) const RETAINED_DEFERRED_BYTES_MAX: usize = 32 << 20;

@@ -180,6 +180,7 @@ impl Retained {
         topic: &str,
         since: TimestampMs,
     ) -> Result<Option<RetainedEntry>, PublishError> {
+        self.store_acknowledged(&[topic]).await;
         self.join_last_values(&[topic], |_| true).await;
         self.store.reach(self.store.index_of(topic)).await?;
         let latest = self.index.read().latest(topic);

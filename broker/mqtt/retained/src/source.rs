@@ -188,6 +188,22 @@ impl Pending {
         }
     }
 
+    pub(super) fn partition(&self) -> PartitionId {
+        self.source.id
+    }
+
+    /// Asks for the entry of the record at `offset`.
+    pub(super) fn request_scan(&self, offset: Offset) {
+        self.source.request_scan(offset);
+    }
+
+    /// Waits until the scan has passed `offset`, or has ended with the partition or the node.
+    pub(super) async fn passed(&self, offset: Offset) {
+        let mut flagged = self.source.flagged.subscribe();
+        let passing = flagged.wait_for(|flagged| flagged.scanned > offset);
+        self.source.stop.run_until_cancelled(passing).await;
+    }
+
     /// Waits until the entry of the record committed at `offset` is durable or deferred. Fails if
     /// this node stops leading the partition. `offset` is negative for a repeated QoS 2 publish that
     /// was stored long ago.
@@ -260,6 +276,11 @@ impl Source {
 
     pub(super) fn has_mark(&self) -> bool {
         self.state.lock().mark.is_some()
+    }
+
+    /// The offset below which every record with the RETAIN flag has a durable or a deferred entry.
+    pub(super) fn scanned(&self) -> Offset {
+        self.flagged.borrow().scanned
     }
 
     /// Whether births were appended that still wait for the first mark.
@@ -369,6 +390,14 @@ impl Source {
         let is_scanned = |flagged: &Flagged| flagged.scanned >= end;
         wait_while_moving(core, self.flagged.subscribe(), is_scanned).await
             && (!self.deferred.may_match(filters) || self.reach(core, end).await)
+    }
+
+    /// Waits until the scan has reached `end`, or has ended with the partition or the node. Returns
+    /// `false` if the scan makes no progress.
+    pub(super) async fn reach_scanned(&self, core: &Core, end: Offset) -> bool {
+        let reaching = self.reach_for(core, end, &[]);
+        let reached = self.stop.run_until_cancelled(reaching).await;
+        reached.unwrap_or(true)
     }
 
     /// Like [`Source::reach_end`], for the records below `end`.

@@ -251,7 +251,7 @@ impl RetainedStore {
         !self.silent.lock().is_empty()
     }
 
-    fn is_silent(&self, index: PartitionIndex) -> bool {
+    pub(super) fn is_silent(&self, index: PartitionIndex) -> bool {
         self.silent.lock().contains(&index)
     }
 
@@ -360,7 +360,7 @@ impl RetainedStore {
         }
     }
 
-    fn note_silent(&self, index: PartitionIndex) {
+    pub(super) fn note_silent(&self, index: PartitionIndex) {
         if self.core().stop.is_cancelled() {
             return;
         }

@@ -665,7 +665,7 @@ impl Publisher {
         &self,
         access: &RoutedAccess,
         mut append: Append,
-        candidate: Candidate,
+        mut candidate: Candidate,
         session: Option<&dyn SessionClaim>,
     ) -> Result<Enqueued, PublishError> {
         let failed = |error: AppendError| append_error(&error);
@@ -698,15 +698,28 @@ impl Publisher {
             Some(pending) => Some(pending.turn(&append).await),
             None => None,
         };
+        let env = self.core.env.clone();
+        let began = env.now();
         let ticket = self.send(access, append, session).await.map_err(failed)?;
+
         let (reply, receiver) = oneshot::channel();
+        let retained = self.retained.clone();
+        // A reply fails if the connection has ended, and then nobody waits for it.
         self.core.spawn("mqtt retained", async move {
             let result = match (ticket.await, pending) {
-                (Ok(appended), Some(pending)) => pending.stored_at(appended.base_offset).await,
+                (Ok(appended), Some(pending)) => {
+                    let offset = appended.base_offset;
+                    if let Some(ack) = retained.early_ack(&candidate, &pending, offset) {
+                        drop(candidate.turn.take());
+                        let _ = reply.send(Ok(()));
+                        let append_time = env.now().saturating_sub(began);
+                        return Box::pin(ack.store_entry(pending, append_time)).await;
+                    }
+                    pending.stored_at(offset).await
+                }
                 (outcome, _) => outcome.map(drop).map_err(failed),
             };
             drop((candidate, room));
-            // Nobody waits any more if the connection has ended.
             let _ = reply.send(result);
         });
         Ok(Enqueued::Task(receiver))

@@ -59,6 +59,11 @@ async fn last_record(log: &InternalTopic, topic: &str) -> KeyValue {
     all.pop().expect("a record")
 }
 
+/// Waits for the entries of the acknowledged messages.
+async fn catch_up(node: &Node, filter: &str) {
+    assert!(node.mqtt().connections.retained.catch_up(&[filter]).await);
+}
+
 /// Sweeps, and returns the payloads of all retained messages.
 async fn sweep(node: &Node) -> Vec<Bytes> {
     let retained = &node.mqtt().connections.retained;
@@ -77,10 +82,12 @@ async fn late_entry_of_a_former_leader_does_not_stay_last_in_the_log() {
         store(&publisher, retained(topic, "old"))
             .await
             .expect("stored");
+        catch_up(&node, topic).await;
         let old = last_record(&log, topic).await;
         store(&publisher, retained(topic, later))
             .await
             .expect("stored");
+        catch_up(&node, topic).await;
         let expected = last_record(&log, topic).await.value;
         let late = log.append(log.partition_of(topic.as_bytes()), vec![old]);
         late.await.expect("enqueued").await.expect("stored");
@@ -88,6 +95,20 @@ async fn late_entry_of_a_former_leader_does_not_stay_last_in_the_log() {
         assert_eq!(last_record(&log, topic).await.value, expected);
     }
     assert_eq!(sweep(&node).await, ["new"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn catching_up_finds_a_message_that_was_acknowledged_before_its_entry() {
+    let (node, publisher) = start().await;
+    let index = &node.mqtt().connections.retained;
+    for filter in ["t/a", "t/a/#", "t/+", "+/a", "#"] {
+        let publish = retained("t/a", filter);
+        store(&publisher, publish).await.expect("stored");
+
+        catch_up(&node, filter).await;
+        let page = index.page("t/a", None, 1).await.expect("read");
+        assert_eq!(page.entries[0].message.payload, filter);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -114,6 +135,7 @@ async fn corrupt_partition_rejects_its_topics_and_the_others_are_served() {
             .await
             .expect("stored");
     }
+    catch_up(&node, "#").await;
     // Not the one with the mark, which all topics of the Kafka partition need.
     let log = log_of(&node);
     let has_mark = records(&log, PartitionIndex(0))

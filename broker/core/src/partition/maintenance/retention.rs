@@ -41,9 +41,25 @@ impl Maintenance {
                 last = self.last_expired(&partition);
             }
             if let Some(last) = last {
-                self.delete_below(&partition, last.end.unwrap_or(last.base))
+                self.delete_expired(&partition, last.end.unwrap_or(last.base))
                     .await;
             }
+        }
+    }
+
+    /// Deletes the records below `end`. If retained messages hold some of them, deletes the earlier
+    /// segments, because a full disk needs room before it can store those messages.
+    async fn delete_expired(&self, partition: &Partition, end: Offset) {
+        if self.delete_below(partition, end).await {
+            return;
+        }
+        let Some(kept) = self.partitions.kept_on_full_disk(partition.id(), end).await else {
+            return;
+        };
+
+        let ends = partition.segments().into_iter().filter_map(|span| span.end);
+        if let Some(free_end) = ends.filter(|end| *end <= kept).max() {
+            self.delete_below(partition, free_end).await;
         }
     }
 

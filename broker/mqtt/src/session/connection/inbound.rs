@@ -357,6 +357,7 @@ impl Session {
             .admit(publish, self.client_id(), may_be_rejected);
         let mut candidate = admitted.await?;
         if let Some(candidate) = &mut candidate {
+            candidate.allow_early_ack(publish);
             let retaining = self.retaining.get_or_init(Arc::default);
             candidate.turn = Some(retaining.clone().read_owned().await);
         }

@@ -34,4 +34,5 @@ mod qos0;
 mod seeds;
 mod slow_disk;
 mod store;
+mod syncs;
 mod world;

@@ -1,0 +1,218 @@
+//! A single node waits for few syncs before it acknowledges, and loses nothing by that.
+
+use std::time::Duration;
+
+use mainstem_env::Clock as _;
+use mainstem_metadata::Command;
+use mainstem_simulation::{HostId, SimFs, World};
+
+use crate::{
+    kafka::{Kafka, NONE},
+    mqtt::{Mqtt, Packet},
+    node::{self, Door},
+    nodes::{DISK_BYTES, Nodes},
+    world::CLIENTS,
+};
+
+const ONE: HostId = HostId(1);
+const TOPIC: &str = "state";
+const LAMP: &str = "state/lamp";
+const SEEDS: u64 = 4;
+
+struct Site {
+    world: World,
+    nodes: Nodes,
+    door: Door,
+}
+
+impl Site {
+    /// Starts a node that has [`TOPIC`] with `configs`, and a first retained message in it.
+    async fn start(world: World, configs: &[(&str, &str)]) -> Self {
+        let config = node::config(&[
+            ("log.retention.check.interval.ms", "1000"),
+            ("mainstem.low.space.bytes", "1048576"),
+        ]);
+        let nodes = Nodes::new(&world, vec![config]);
+        let door = nodes.cluster_door(world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env);
+        let mut site = Self { world, nodes, door };
+        site.nodes.start(ONE);
+        site.sleep(15_000).await;
+
+        let mut kafka = Kafka::connect(&site.door).await.unwrap();
+        assert_eq!(kafka.create(TOPIC, configs).await, Ok(NONE));
+        retain(&mut site.device().await, LAMP, "first").await;
+        site.sleep(3000).await;
+        site
+    }
+
+    async fn sleep(&self, ms: u64) {
+        self.world.clock().sleep(Duration::from_millis(ms)).await;
+    }
+
+    async fn device(&self) -> Mqtt {
+        Mqtt::connect(&self.door, "device", true).await.unwrap().0
+    }
+
+    async fn cut_power(&mut self) {
+        self.nodes.power_cut(ONE);
+        self.nodes.start(ONE);
+        self.sleep(15_000).await;
+    }
+
+    fn syncs(&self) -> u64 {
+        self.nodes.disk(ONE).unwrap().syncs()
+    }
+
+    /// The offset after the last record that was written to `topic`.
+    fn log_end(&self, topic: &str) -> i64 {
+        let (.., node) = self.nodes.living().remove(0);
+        let id = node.metadata().image().topic(topic).unwrap().id;
+        let partitions = node.broker.core().led_partitions();
+        let partition = partitions.iter().find(|one| one.id().topic == id);
+        partition.unwrap().ends().log_end.0
+    }
+
+    fn entries(&self) -> i64 {
+        self.log_end("__mqtt_retained")
+    }
+
+    async fn log_start(&self) -> i64 {
+        let mut kafka = Kafka::connect(&self.door).await.unwrap();
+        kafka.log_start(TOPIC).await.unwrap()
+    }
+
+    /// The retained message that a new subscriber of `topic` gets.
+    async fn retained(&self, topic: &str) -> Option<String> {
+        let (mut viewer, _) = Mqtt::connect(&self.door, "viewer", true).await.unwrap();
+        viewer.subscribe(1, topic, 0).await.unwrap();
+        loop {
+            let packet = viewer.receive_within(&self.door.clients, Duration::from_secs(2));
+            if let Packet::Publish {
+                payload, retain, ..
+            } = packet.await.unwrap()?
+            {
+                assert!(retain, "{payload} came as a live message");
+                return Some(payload);
+            }
+        }
+    }
+}
+
+async fn retain(device: &mut Mqtt, topic: &str, payload: &str) {
+    device.retain(topic, 1, payload).await.unwrap();
+    assert_eq!(device.receive().await, Ok(Packet::PubAck(1)));
+}
+
+#[test]
+fn retained_publishes_in_a_row_take_about_one_sync_each() {
+    const PUBLISHES: u64 = 100;
+    mainstem_simulation::run(1, |world| async move {
+        let site = Site::start(world, &[]).await;
+        let mut device = site.device().await;
+
+        let before = site.syncs();
+        for number in 0..PUBLISHES {
+            retain(&mut device, LAMP, &number.to_string()).await;
+        }
+        let syncs = site.syncs() - before;
+        assert!((PUBLISHES..PUBLISHES * 3 / 2).contains(&syncs), "{syncs}");
+    });
+}
+
+#[test]
+fn message_without_an_entry_reaches_a_new_subscriber_and_survives_a_power_cut() {
+    for seed in 0..SEEDS {
+        mainstem_simulation::run(seed, |world| async move {
+            let mut site = Site::start(world, &[]).await;
+            for (topic, is_cut) in [(LAMP, false), (LAMP, true), ("state/new", true)] {
+                let value = format!("{topic} {is_cut}");
+                let entries = site.entries();
+                retain(&mut site.device().await, topic, &value).await;
+                assert_eq!(site.entries(), entries, "the entry came first");
+
+                if is_cut {
+                    site.cut_power().await;
+                }
+                assert_eq!(site.retained(topic).await, Some(value));
+            }
+
+            retain(&mut site.device().await, LAMP, "").await;
+            site.cut_power().await;
+            assert_eq!(site.retained(LAMP).await, None);
+        });
+    }
+}
+
+#[test]
+fn acknowledgement_waits_for_the_entry_if_the_record_is_not_synced() {
+    for seed in 0..SEEDS {
+        mainstem_simulation::run(seed, |world| async move {
+            let mut site = Site::start(world, &[("mainstem.flush", "os")]).await;
+            let entries = site.entries();
+            retain(&mut site.device().await, "state/new", "on").await;
+            assert!(site.entries() > entries);
+
+            site.cut_power().await;
+            assert_eq!(site.retained("state/new").await.as_deref(), Some("on"));
+        });
+    }
+}
+
+#[test]
+fn full_disk_deletes_old_segments_but_no_acknowledged_message_without_an_entry() {
+    for is_cut_while_full in [false, true] {
+        mainstem_simulation::run(1, |world| async move {
+            let configs = [("retention.ms", "20000"), ("segment.bytes", "16384")];
+            let mut site = Site::start(world, &configs).await;
+            let mut device = site.device().await;
+            let filler = "x".repeat(10_000);
+            for _ in 0..6 {
+                let publish = device.publish(("state/filler", 1, 1), &filler, false);
+                publish.await.unwrap();
+                assert_eq!(device.receive().await, Ok(Packet::PubAck(1)));
+            }
+
+            let offset = site.log_end(TOPIC);
+            let entries = site.entries();
+            retain(&mut device, LAMP, "last").await;
+            site.nodes.set_available(ONE, 0);
+            site.sleep(3000).await;
+            // Enough to start and to roll a segment, but too little for retained state.
+            site.nodes.set_available(ONE, 100_000);
+            if is_cut_while_full {
+                site.cut_power().await;
+            }
+            site.sleep(90_000).await;
+            assert_eq!(site.entries(), entries, "the disk was not full in time");
+            let start = site.log_start().await;
+            assert!((1..=offset).contains(&start), "{start} of {offset}");
+
+            site.nodes.set_available(ONE, DISK_BYTES);
+            site.sleep(30_000).await;
+            assert!(site.log_start().await > offset);
+            assert_eq!(site.retained(LAMP).await.as_deref(), Some("last"));
+        });
+    }
+}
+
+#[test]
+fn new_first_level_takes_one_metadata_command_and_survives_a_power_cut() {
+    for seed in 0..SEEDS {
+        mainstem_simulation::run(seed, |world| async move {
+            let mut site = Site::start(world, &[]).await;
+            let mut device = site.device().await;
+            let before = site.nodes.commands().len();
+            device.publish(("new/a", 1, 1), "21", false).await.unwrap();
+            assert_eq!(device.receive().await, Ok(Packet::PubAck(1)));
+
+            let commands = site.nodes.commands().split_off(before);
+            let is_creation = matches!(commands[..], [Command::WithChoices { .. }]);
+            assert!(is_creation, "{commands:?}");
+
+            site.cut_power().await;
+            let mut kafka = Kafka::connect(&site.door).await.unwrap();
+            let records = kafka.read_all("new").await.unwrap();
+            assert!(records.into_values().eq(["21"]));
+        });
+    }
+}
