@@ -87,7 +87,7 @@ fn produce(address: SocketAddr, name: &str) -> Vec<Acknowledged> {
 }
 
 /// Publishes at QoS 1 or 2, one message after the other; each packet id is its own.
-fn publish(address: SocketAddr, name: &str, qos: u8) -> Vec<Acknowledged> {
+fn publish(address: SocketAddr, name: &str, qos: u8, is_retained: bool) -> Vec<Acknowledged> {
     let mut connection = mqtt::Connection::session(address, name, 4);
     let client = connection
         .stream
@@ -99,6 +99,7 @@ fn publish(address: SocketAddr, name: &str, qos: u8) -> Vec<Acknowledged> {
     } else {
         (0b100, PUBREC)
     };
+    let flags = flags | u8::from(is_retained);
     (1..=MESSAGES)
         .map(|number| {
             let topic = format!("traced/{name}");
@@ -130,13 +131,14 @@ fn load(node: &Node) -> Vec<Acknowledged> {
     let (kafka, mqtt) = (node.kafka(), node.mqtt());
     let (done, all) = mpsc::channel();
     for number in 0..CLIENTS {
-        for kind in ["producer", "once", "twice"] {
+        for kind in ["producer", "once", "retained", "twice"] {
             let (done, name) = (done.clone(), format!("{kind}-{number}"));
             thread::spawn(move || {
                 let acknowledged = match kind {
                     "producer" => produce(kafka, &name),
-                    "once" => publish(mqtt, &name, 1),
-                    _ => publish(mqtt, &name, 2),
+                    "once" => publish(mqtt, &name, 1, false),
+                    "retained" => publish(mqtt, &name, 1, true),
+                    _ => publish(mqtt, &name, 2, false),
                 };
                 done.send(acknowledged)
             });
@@ -155,7 +157,7 @@ fn each_acknowledgement_follows_a_sync_that_began_after_its_bytes_were_written()
     let path = directory.path().join("trace");
     let mut node = start(&path);
     let acknowledged = load(&node);
-    assert_eq!(acknowledged.len(), 3 * CLIENTS * usize::from(MESSAGES));
+    assert_eq!(acknowledged.len(), 4 * CLIENTS * usize::from(MESSAGES));
     let pid = node.pid().to_string();
     node.stop();
     let trace = until(TRACE_LIMIT, "the end of the trace", || {
