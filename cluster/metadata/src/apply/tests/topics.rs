@@ -1,6 +1,7 @@
 //! Topics, configs, producer ids, routes and the cluster's name.
 
 use super::*;
+use crate::FeatureLevel;
 
 #[test]
 fn topics_are_checked() {
