@@ -93,7 +93,7 @@ def test_the_guide_runs_as_written(tmp_path):
         return ssl.get_server_certificate(("127.0.0.1", int(ports["8883"])), ca_certs=tmp_path / "node" / "ca.pem")
 
     guide = with_free_ports((ROOT / "docs" / "tasks" / "security.md").read_text().partition("## Enabling security")[0])
-    start, rules, fleet = re.findall(r"```sh\n(.*?)```", guide, re.S)
+    start, rules, clients, fleet, new_password = re.findall(r"```sh\n(.*?)```", guide, re.S)
     (tmp_path / "device.py").write_text(re.search(r"```python\n(.*?)```", guide, re.S)[1])
     (tmp_path / "mainstem").symlink_to(Path(binary()).absolute())
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "MAINSTEM_GROUP_INITIAL_REBALANCE_DELAY_MS": "0"}
@@ -110,11 +110,13 @@ def test_the_guide_runs_as_written(tmp_path):
     try:
         until(lambda: " ready " in log.read_text(), log.read_text, START_LIMIT_S)
         paho = f"DEVICE_PASSWORD=$DEVICE_PASSWORD {sys.executable} device.py\n"
-        assert shell(rules + paho + rules[rules.index("kcat") :]).splitlines()[-2:] == ["21.5", "22"]
+        assert shell(rules + clients + paho + clients[clients.index("kcat") :]).splitlines()[-2:] == ["21.5", "22"]
         shell(f"export MAINSTEM_CONFIG={config}\n{fleet}")
         password = re.search(r'"pump-2","(.*)"', (tmp_path / "passwords.csv").read_text())[1]
         publish = f"mosquitto_pub -p {ports['8883']} --cafile node/ca.pem -u pump-2 -P {password} -t sensors/pump-2 -n"
         assert "identifier rejected" in shell(f"{publish} -i pump-2; ! {publish} -i pump-3 2>&1")
+        renewed = shell(f"export MAINSTEM_CONFIG={config}\n{new_password}").strip()
+        shell(f"! {publish} -i pump-2 && {publish.replace(password, renewed)} -i pump-2")
         # Without a file of its own, the audit log is in the node's.
         until(lambda: re.search(r'^\{"time":.*"event":"change".*pump-1', log.read_text(), re.M), "an audit event")
         old = served_certificate()
