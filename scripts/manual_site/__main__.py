@@ -25,7 +25,7 @@ def build(root: Path, binary: Path, output: Path) -> None:
 
     with tempfile.TemporaryDirectory() as directory:
         book = Path(directory)
-        for name in ("book.toml", "style.css"):
+        for name in ("book.toml", "ranking.js", "style.css"):
             shutil.copy(HERE / name, book)
 
         sources.write(root, generated.pages(root, binary), book / "src")
