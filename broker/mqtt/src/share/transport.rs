@@ -43,8 +43,15 @@ pub(super) async fn run_link(members: &Members, link: &Arc<CoordinatorLink>) -> 
     let stream = peers.open(link.node, Service::MQTT_SHARES, hello);
     let (sender, receiver) = stream.await.ok()?.split();
     let sending = async {
+        let has_reports = || members.core.image().feature_level >= FeatureLevel::V7;
+        let mut has_left_out_reports = !has_reports();
         loop {
             let requests = link.outbox.next().await;
+            if has_left_out_reports && has_reports() {
+                has_left_out_reports = false;
+                link.repeat_narrowed();
+            }
+
             send(&members.core, &sender, &requests).await?;
         }
     };
