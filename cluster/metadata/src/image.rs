@@ -110,7 +110,8 @@ pub struct Image {
     /// The topics that hold decoded Sparkplug metrics, to which the Denies on their sources apply.
     pub sparkplug_metrics: OrdSet<TopicId>,
     /// The templates of each node's MQTT mount points, from feature level 7. The set is empty for a
-    /// node that has reported none. The last gateway with a mount point stays after it has left.
+    /// node that has reported none, and `#` stands for an unknown template. A gateway that has left
+    /// stays while it has a template that no present node has.
     pub mount_points: OrdMap<BrokerId, BTreeSet<String>>,
 }
 

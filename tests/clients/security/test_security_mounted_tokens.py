@@ -238,6 +238,40 @@ def test_a_gateways_mount_point_outlasts_a_restart_of_all_brokers(cluster, issue
 
 
 @pytest.mark.long
+@at_both_levels
+def test_a_prefix_stays_ambiguous_while_one_of_its_gateways_is_stopped(cluster, issuer):
+    first = cluster.start().members[0]
+    with Gateways(cluster) as gateways:
+        other = gateways.add({MOUNT_POINT: "plant/%u/"})
+        gateway = gateways.add({MOUNT_POINT: "fleet/%u/"})
+        wait_allowed(first, issuer, [])
+
+        other.stop()
+        gateways.wait_listed(first, "gateways", [gateway.number])
+        wait_allowed(first, issuer, [])
+
+
+@pytest.mark.long
+def test_a_gateway_that_is_stopped_while_the_level_rises_is_recorded(cluster, issuer):
+    first, second, _ = cluster.members
+    first.settings |= HELD
+    cluster.start()
+    with Gateways(cluster) as gateways:
+        gateway = gateways.add({MOUNT_POINT: "fleet/%u/"})
+        wait_allowed(second, issuer, ["fleet/ann/x"])
+        gateway.stop()
+        gateways.wait_listed(second, "gateways", [])
+
+    first.settings["mainstem.feature.level.max"] = 7
+    first.restart()
+    wait_allowed(first, issuer, ["fleet/ann/x"])
+    until(lambda: "still confine tokens" in second.log_path.read_text(), "the gateway's record", LIMIT_S)
+
+    restart_together(*cluster.members)
+    wait_allowed(first, issuer, ["fleet/ann/x"])
+
+
+@pytest.mark.long
 def test_a_running_node_records_its_mount_point_when_the_level_rises(cluster, issuer):
     first, _, third = cluster.members
     first.settings |= HELD

@@ -2,9 +2,11 @@
 
 import pytest
 
+from harness.gateways import Gateways
 from harness.secured_cluster import SecuredCluster
 from harness.tokens import Issuer
-from security.test_security_mounted_tokens import MOUNT_POINT, settings_of, wait_allowed
+from harness.wait import until
+from security.test_security_mounted_tokens import LIMIT_S, MOUNT_POINT, settings_of, wait_allowed
 from upgrades.test_upgrade import released, run_release  # noqa: F401
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
@@ -31,5 +33,31 @@ def test_only_a_known_mount_point_lets_an_allow_count(tmp_path, released, of_new
     try:
         cluster.start()
         wait_allowed(new, issuer, expected)
+    finally:
+        cluster.kill()
+
+
+@pytest.mark.parametrize("released", ["f1abdd5b"], indirect=True)
+def test_a_gateway_still_counts_while_it_is_stopped_for_its_upgrade(tmp_path, released):  # noqa: F811
+    issuer = Issuer(tmp_path / "issuer")
+    cluster = SecuredCluster(tmp_path / "cluster", 1, settings_of(issuer))
+    (broker,) = cluster.members
+    run_release(broker, released)
+    try:
+        cluster.start()
+        with Gateways(cluster) as gateways:
+            gateway = gateways.create({MOUNT_POINT: "fleet/%u/"})
+            run_release(gateway, released)
+            gateway.start()
+            del broker.command
+            wait_allowed(broker.restart(), issuer, [])
+
+            gateway.stop()
+            until(lambda: "still confine tokens" in broker.log_path.read_text(), "the gateway's record", LIMIT_S)
+            wait_allowed(broker.restart(), issuer, [])
+
+            del gateway.command
+            gateway.start()
+            wait_allowed(broker, issuer, ["fleet/ann/x"])
     finally:
         cluster.kill()

@@ -114,6 +114,9 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
         Command::SetMountPoints { member, templates } => {
             mount_points::set(image, *member, templates)
         }
+        Command::AddHeardMountPoints { node, templates } => {
+            Ok(mount_points::add_heard(image, *node, templates))
+        }
         Command::SetDiskState { member, disk } => brokers::set_disk(image, *member, *disk),
         Command::SetSideline { member, sideline } => {
             brokers::set_sideline(image, *member, sideline.clone())

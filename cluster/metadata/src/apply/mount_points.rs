@@ -1,8 +1,8 @@
-//! Applies the command that records a node's mount points.
+//! Applies the commands that record a node's mount points.
 
 use std::collections::BTreeSet;
 
-use mainstem_record::Member;
+use mainstem_record::{BrokerId, Member};
 
 use super::brokers::check_incarnation;
 use crate::{
@@ -23,20 +23,36 @@ pub(super) fn set(
     Ok(Applied::BrokerChanged)
 }
 
-/// Drops the entries of the gateways that have left, except the last one with a mount point.
+/// Applies [`crate::Command::AddHeardMountPoints`].
+pub(super) fn add_heard(
+    image: &mut Image,
+    node: BrokerId,
+    templates: &BTreeSet<String>,
+) -> Applied {
+    if !image.mount_points.contains_key(&node) {
+        image.mount_points.insert(node, templates.clone());
+        forget_former_gateways(image);
+    }
+    Applied::BrokerChanged
+}
+
+/// Drops the entry of each gateway that has left, if present nodes have all its mount points.
 ///
 /// A gateway leaves the cluster when it stops. If its mount points stopped counting, an outage of
 /// the gateways would lift the limits of their devices' tokens.
 pub(super) fn forget_former_gateways(image: &mut Image) {
-    let has_mounted_gateway = image
-        .mount_points
-        .iter()
-        .any(|(node, templates)| image.gateway(*node).is_some() && !templates.is_empty());
+    let present: BTreeSet<&String> = image
+        .brokers
+        .values()
+        .filter(|node| node.roles.serves_clients() && !node.removed)
+        .filter_map(|node| image.mount_points.get(&node.id))
+        .flatten()
+        .collect();
 
     let mut forgotten = Vec::new();
     for (node, templates) in &image.mount_points {
         let has_left = !image.brokers.contains_key(node);
-        if has_left && (has_mounted_gateway || templates.is_empty()) {
+        if has_left && templates.iter().all(|template| present.contains(template)) {
             forgotten.push(*node);
         }
     }
@@ -50,7 +66,7 @@ pub(super) fn forget_former_gateways(image: &mut Image) {
 mod tests {
     use std::collections::BTreeMap;
 
-    use mainstem_record::{BrokerId, Incarnation};
+    use mainstem_record::Incarnation;
     use uuid::Uuid;
 
     use super::*;
@@ -92,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_gateway_with_a_mount_point_outlasts_its_stop() {
+    fn only_the_last_gateway_with_each_mount_point_outlasts_its_stop() {
         let image = &mut Image::default();
         start_gateway(image, 1, &["fleet/%u/"]);
         start_gateway(image, 2, &["fleet/%u/"]);
@@ -107,7 +123,23 @@ mod tests {
         start_gateway(image, 4, &[]);
         assert_eq!(recorded_nodes(image), [2, 4]);
         start_gateway(image, 5, &["plant/%u/"]);
-        assert_eq!(recorded_nodes(image), [4, 5]);
+        assert_eq!(recorded_nodes(image), [2, 4, 5]);
+        start_gateway(image, 6, &["fleet/%u/"]);
+        assert_eq!(recorded_nodes(image), [4, 5, 6]);
+    }
+
+    #[test]
+    fn hearsay_fills_a_gap_and_replaces_no_record() {
+        let image = &mut Image::default();
+        start_gateway(image, 1, &[]);
+
+        for node in [BrokerId(1), BrokerId(2)] {
+            let templates = BTreeSet::from(["fleet/%u/".to_owned()]);
+            run(image, &Command::AddHeardMountPoints { node, templates }).expect("add");
+        }
+
+        let counts: Vec<_> = image.mount_points.values().map(BTreeSet::len).collect();
+        assert_eq!(counts, [0, 1]);
     }
 
     #[test]

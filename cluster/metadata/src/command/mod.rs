@@ -442,6 +442,12 @@ pub enum Command {
         member: Member,
         templates: BTreeSet<String>,
     },
+    /// Adds the entry of a node that has none, such as a gateway that left below feature level 7.
+    /// Returns [`Applied::BrokerChanged`].
+    AddHeardMountPoints {
+        node: BrokerId,
+        templates: BTreeSet<String>,
+    },
 }
 
 // === impl Command ===
@@ -467,7 +473,7 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
-            Self::SetMountPoints { .. } => FeatureLevel::V7,
+            Self::SetMountPoints { .. } | Self::AddHeardMountPoints { .. } => FeatureLevel::V7,
             Self::MarkSparkplugMetrics { .. } | Self::AlterRevocations { .. } => FeatureLevel::V6,
             Self::AlterSchema(change) if change.needs_level_6() => FeatureLevel::V6,
             Self::SetSideline { .. }

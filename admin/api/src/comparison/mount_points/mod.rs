@@ -4,9 +4,10 @@
 //! must know the mount points of the others, also while they are down. From feature level 7, each
 //! node records its own in the metadata.
 //!
-//! A node without such a record is asked. Mount points cannot change while a node runs, so each
-//! incarnation is asked only until it has answered. Both bodies of the call carry all that the
-//! sender has heard, which tells a restarted node about the nodes that are down.
+//! The nodes also ask each other, which covers the lower levels and the time in which the level
+//! rises. Mount points cannot change while a node runs, so each incarnation is asked only until it
+//! has answered. Both bodies of the call carry all that the sender has heard, which tells a restarted
+//! node about the nodes that are down.
 
 mod record;
 
@@ -20,7 +21,7 @@ use bytes::Bytes;
 use mainstem_broker::{Caller, MountPoint};
 use mainstem_config::Config;
 use mainstem_env::Env;
-use mainstem_metadata::{Broker, FeatureLevel, Image};
+use mainstem_metadata::{Broker, Command, FeatureLevel, Image};
 use mainstem_peers::{CallError, Peers, Service};
 use mainstem_record::{BrokerId, Incarnation};
 use parking_lot::Mutex;
@@ -32,6 +33,9 @@ use crate::{Admin, Started, health::ANSWER_WAIT};
 
 /// The pause between two checks whether this node has started.
 const START_PAUSE: Duration = Duration::from_millis(10);
+
+/// Stands in the metadata for a mount point of 0.6.0 whose template is unknown. No template has a `#`.
+const UNKNOWN_TEMPLATE: &str = "#";
 
 pub(super) type MountPointsByNode = BTreeMap<BrokerId, NodeMountPoints>;
 
@@ -46,7 +50,7 @@ pub(super) struct NodeMountPoints {
     has_others: bool,
 }
 
-/// The latest mount points that this node has heard of, and that the metadata lacks.
+/// The latest mount points that this node has heard of.
 #[derive(Default)]
 pub(crate) struct MountPoints(Mutex<MountPointsByNode>);
 
@@ -79,15 +83,7 @@ fn other_servers<'a>(here: &Started, image: &'a Image) -> Vec<&'a Broker> {
         .collect()
 }
 
-/// Lists the other brokers and gateways whose mount points are not in the metadata.
-fn unrecorded_servers<'a>(here: &Started, image: &'a Image) -> Vec<&'a Broker> {
-    let mut servers = other_servers(here, image);
-    servers.retain(|node| !image.mount_points.contains_key(&node.id));
-    servers
-}
-
-/// Lists the recorded mount points of the other nodes that serve clients, and those of the last
-/// gateway that has left with one.
+/// Lists the recorded mount points of the other nodes that serve clients, and of former gateways.
 fn recorded_templates(here: &Started, image: &Image) -> BTreeSet<String> {
     let servers = other_servers(here, image);
 
@@ -101,25 +97,26 @@ fn recorded_templates(here: &Started, image: &Image) -> BTreeSet<String> {
     templates
 }
 
-/// Keeps only the entries of the other nodes that serve clients, and those of the last gateways
-/// with a mount point. A record in the metadata replaces a node's entry.
+/// Keeps only the entries of the other nodes that serve clients, and those of former gateways with a
+/// mount point that no present node has.
 ///
 /// A gateway leaves the cluster when it stops. If its mount points stopped counting, an outage of
 /// those gateways would lift the limits of their devices' tokens.
 fn forget_former_nodes(known: &mut MountPointsByNode, here: &Started, image: &Image) {
     let servers = other_servers(here, image);
-    let has_mounted_gateway = servers.iter().any(|node| {
+
+    let mut present = own_templates(&here.config);
+    for node in &servers {
         let heard = known.get(&node.id).map(|entry| &entry.templates);
         let templates = image.mount_points.get(&node.id).or(heard);
-        node.roles.gateway && templates.is_some_and(|templates| !templates.is_empty())
-    });
+        present.extend(templates.into_iter().flatten().cloned());
+    }
 
-    known.retain(|id, _| !image.mount_points.contains_key(id));
-
-    let server_ids: BTreeSet<BrokerId> = servers.iter().map(|node| node.id).collect();
     known.retain(|id, entry| {
-        let has_left = !image.brokers.contains_key(id);
-        server_ids.contains(id) || has_left && !has_mounted_gateway && !entry.templates.is_empty()
+        if image.brokers.contains_key(id) {
+            return servers.iter().any(|node| node.id == *id);
+        }
+        entry.has_others || !entry.templates.is_subset(&present)
     });
 }
 
@@ -130,6 +127,16 @@ fn is_joining_or_old(image: &Image, node: &Broker) -> bool {
     node.roles.gateway || is_first_start || image.feature_level < FeatureLevel::V6
 }
 
+/// Whether a node that is down, and of which nothing is known, may count as having no mount point in
+/// a cluster where no other node has one. Below level 7, such a cluster must go on serving after a
+/// restart without one broker. At level 7, every node that has served clients has a record, unless it
+/// failed just as the level rose.
+fn may_be_presumed_plain(image: &Image, node: &Broker) -> bool {
+    let needs_record =
+        image.feature_level >= FeatureLevel::V7 && !node.lost && !is_joining_or_old(image, node);
+    node.fenced && !needs_record
+}
+
 async fn call(peers: Peers, node: BrokerId, request: Bytes) -> Result<Bytes, CallError> {
     peers
         .call_when_free(node, Service::SETTINGS, request, ANSWER_WAIT)
@@ -138,24 +145,50 @@ async fn call(peers: Peers, node: BrokerId, request: Bytes) -> Result<Bytes, Cal
 
 /// Learns the mount points of the other nodes before a request needs them, until the node stops.
 pub(super) async fn follow(env: Env, admin: Weak<Admin>) {
+    let mut reported = BTreeSet::new();
+
     while let Some(admin) = admin.upgrade() {
-        let pause = match admin.node() {
-            Err(_) => START_PAUSE,
-            Ok(here) => {
-                let config = &here.config;
-                let has_token_rules = config.security.jwt_acl_claim.is_some();
-                if here.core.stop.is_cancelled() || !has_token_rules {
-                    return;
-                }
-
-                admin.mount_points.learn(here).await;
-                PERIOD
-            }
+        let Ok(here) = admin.node() else {
+            drop(admin);
+            env.sleep(START_PAUSE).await;
+            continue;
         };
+        let has_token_rules = here.config.security.jwt_acl_claim.is_some();
+        if here.core.stop.is_cancelled() || !has_token_rules {
+            return;
+        }
 
+        let metadata = here.metadata.clone();
+        let level = metadata.image().feature_level;
+        admin.mount_points.learn(here).await;
+        if level >= FeatureLevel::V7 {
+            admin.mount_points.record_heard(here).await;
+            report_former_gateways(&metadata.image(), &mut reported);
+        }
         drop(admin);
-        env.sleep(pause).await;
+
+        // A rise of the level ends the pause, so that what was heard is recorded at once.
+        let mut changes = metadata.changes();
+        let risen = changes.wait_for(|_| metadata.image().feature_level > level);
+        if let Ok(Err(_closed)) = env.timeout(PERIOD, risen).await {
+            return;
+        }
     }
+}
+
+/// Logs each former gateway whose mount points still count, because nothing else shows its id.
+fn report_former_gateways(image: &Image, reported: &mut BTreeSet<BrokerId>) {
+    let former: BTreeSet<BrokerId> = image
+        .mount_points
+        .keys()
+        .copied()
+        .filter(|node| !image.brokers.contains_key(node))
+        .collect();
+
+    for node in former.difference(reported) {
+        tracing::info!(%node, "the mount points of a gateway that has left still confine tokens");
+    }
+    *reported = former;
 }
 
 // === impl MountPoints ===
@@ -183,8 +216,9 @@ impl MountPoints {
         let mut templates = own_templates(&here.config);
         templates.extend(recorded_templates(here, &image));
 
-        let mut has_others = false;
-        let mut unknown = unrecorded_servers(here, &image);
+        let mut has_others = templates.remove(UNKNOWN_TEMPLATE);
+        let mut unknown = other_servers(here, &image);
+        unknown.retain(|node| !image.mount_points.contains_key(&node.id));
         {
             let mut known = self.0.lock();
             forget_former_nodes(&mut known, here, &image);
@@ -195,11 +229,8 @@ impl MountPoints {
             unknown.retain(|node| !known.contains_key(&node.id));
         }
 
-        // Below level 7, a cluster without mount points must go on serving after a restart without
-        // one broker. So a broker that has been down since then counts as having none, if no other
-        // node has one.
         if templates.is_empty() && !has_others {
-            unknown.retain(|node| !node.fenced);
+            unknown.retain(|node| !may_be_presumed_plain(&image, node));
         }
 
         let config = &here.config.mqtt;
@@ -279,17 +310,41 @@ impl MountPoints {
         }
     }
 
-    /// Lists the running nodes without a record whose present incarnation has not answered. While some
-    /// node is wholly unknown, lists all running nodes, because any of them may have heard of it.
+    /// Records the mount points that this node has heard of, and that the metadata lacks. A failed
+    /// proposal is repeated in the next round.
+    async fn record_heard(&self, here: &Started) {
+        let image = here.core.image();
+        let heard = self.0.lock().clone();
+
+        for (node, of_node) in heard {
+            let mut templates = of_node.templates;
+            if of_node.has_others {
+                templates.insert(UNKNOWN_TEMPLATE.to_owned());
+            }
+            if templates.is_empty() || image.mount_points.contains_key(&node) {
+                continue;
+            }
+
+            let command = Command::AddHeardMountPoints { node, templates };
+            if let Err(error) = here.metadata.propose(command).await {
+                tracing::info!(%node, reason = %error, "waiting to record the mount points");
+            }
+        }
+    }
+
+    /// Lists the running nodes whose present incarnation has not answered. While some node is wholly
+    /// unknown, lists all running nodes, because any of them may have heard of that node.
     fn nodes_to_ask<'a>(&self, here: &Started, image: &'a Image) -> Vec<&'a Broker> {
         let mut known = self.0.lock();
         forget_former_nodes(&mut known, here, image);
 
-        let mut nodes = unrecorded_servers(here, image);
-        if nodes.iter().all(|node| known.contains_key(&node.id)) {
-            nodes.retain(|node| known[&node.id].incarnation < Some(node.incarnation));
-        } else {
-            nodes = other_servers(here, image);
+        let mut nodes = other_servers(here, image);
+        let is_known = |id| known.contains_key(id) || image.mount_points.contains_key(id);
+        if nodes.iter().all(|node| is_known(&node.id)) {
+            nodes.retain(|node| {
+                let answered = known.get(&node.id).and_then(|entry| entry.incarnation);
+                answered < Some(node.incarnation)
+            });
         }
         nodes.retain(|node| !node.fenced);
         nodes
