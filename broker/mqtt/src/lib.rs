@@ -74,6 +74,7 @@ pub use mainstem_broker_mqtt_base::{
 };
 use mainstem_broker_security::Security;
 use mainstem_env::BoxFuture;
+use mainstem_record::PartitionId;
 
 use self::{
     links::{LinkCheckpoints, LinkStoreParts},
@@ -241,6 +242,14 @@ impl Mqtt {
         Box::pin(async move {
             self.connections.retained.store_deferred().await;
         })
+    }
+
+    /// Waits for a limited time until `__mqtt_retained` has every acknowledged retained message.
+    ///
+    /// # Errors
+    /// A partition with such a message that cannot be stored now.
+    pub fn store_acknowledged_retained(&self) -> BoxFuture<'_, Result<(), PartitionId>> {
+        Box::pin(self.connections.retained.store_all_acknowledged())
     }
 
     /// Returns a link's view of the log, limited to `filters` and the rights of `caller`.

@@ -70,6 +70,12 @@ pub(super) enum BackupError {
          (upgrade all nodes, and remove mainstem.feature.level.max where it is set)"
     )]
     NoCut,
+    #[error(
+        "partition {0} has acknowledged retained messages that cannot be stored in __mqtt_retained, \
+         so a backup would lack them; free disk space if `mainstem cluster health` reports a full \
+         disk, and try again"
+    )]
+    RetainedNotStored(PartitionName),
     #[error("compaction has kept overtaking the backup; raise mainstem.backup.bytes.per.second")]
     Overtaken,
     #[error("topic {0} needs more than {TOPIC_PACKS_MAX} packs; leave it out with --topics")]
@@ -204,7 +210,9 @@ impl From<BackupError> for TopicError {
             BackupError::Rejected(error) => return error,
             BackupError::Metadata(error) => return error.into(),
             BackupError::Unavailable { .. } => ErrorCode::LeaderNotAvailable,
-            BackupError::Corrupt(_) => ErrorCode::KafkaStorageError,
+            BackupError::Corrupt(_) | BackupError::RetainedNotStored(_) => {
+                ErrorCode::KafkaStorageError
+            }
             BackupError::NotSuperUser => ErrorCode::ClusterAuthorizationFailed,
             BackupError::JobRunning => ErrorCode::DuplicateResource,
             _ => ErrorCode::InvalidRequest,

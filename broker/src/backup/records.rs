@@ -315,13 +315,24 @@ impl Broker {
             return Err(BackupError::UnknownPage);
         }
         if store == Store::Retained && partition == 0 && from == 0 {
-            self.mqtt.store_deferred_retained().await;
+            self.store_retained().await?;
         }
         let mut each = |record: ReplayRecord<'_>| page.entries.extend(store.entry(&record));
         let next = read_page(&topic, PartitionIndex(partition), Offset(from), &mut each).await?;
         page.next = next.map(|next| next.0);
         self.mark_removed_users(store, &mut page).await?;
         Ok(page)
+    }
+
+    /// Has the newest retained messages stored. A backup can do without those of QoS 0, which
+    /// nobody has acknowledged.
+    async fn store_retained(&self) -> Result<(), BackupError> {
+        if let Err(id) = self.mqtt.store_acknowledged_retained().await {
+            return Err(BackupError::RetainedNotStored(self.core.partition_name(id)));
+        }
+
+        self.mqtt.store_deferred_retained().await;
+        Ok(())
     }
 
     async fn mark_removed_users(&self, store: Store, page: &mut Page) -> Result<(), BackupError> {

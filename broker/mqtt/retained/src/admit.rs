@@ -61,7 +61,7 @@ pub(super) struct Reservation {
 pub struct Candidate {
     /// The bytes that the publish takes from the room for publishes in flight.
     bytes: usize,
-    _setting: Option<Reservation>,
+    pub(super) setting: Option<Reservation>,
     clearing: Option<OwnedRwLockReadGuard<()>>,
     /// The topic, if the publish may be acknowledged before its entry is stored.
     pub(super) early_topic: Option<Arc<str>>,
@@ -138,7 +138,7 @@ impl Retained {
         Ok(retained.or_else(|| {
             self.certifies(&publish.topic).then(|| Candidate {
                 bytes: 0,
-                _setting: None,
+                setting: None,
                 clearing: None,
                 early_topic: None,
                 turn: None,
@@ -173,7 +173,7 @@ impl Retained {
         if setting.is_some() || clearing.is_some() {
             return Ok(Some(Candidate {
                 bytes: publish.topic.len() + publish.payload.len(),
-                _setting: setting,
+                setting,
                 clearing,
                 early_topic: None,
                 turn: None,
@@ -254,6 +254,7 @@ impl Retained {
 
     /// Applies the earlier publishes, which may make room or show that a topic is already known.
     async fn settle_claims(&self) {
+        self.end_scanned_reservations();
         let ended = self.admitted.claims.lock().ended;
         self.store.reach_all(self.store.indexes()).await;
         let mut claims = self.admitted.claims.lock();

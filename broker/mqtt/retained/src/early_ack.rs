@@ -22,7 +22,9 @@ use mainstem_broker_mqtt_base::Publish;
 use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
 
-use super::{Candidate, Pending, Retained, deferred::prefix_of};
+use super::{
+    Candidate, Pending, Retained, admit::Reservation, deferred::prefix_of, source::Source,
+};
 use crate::limits::{RETAINED_LINGER_APPENDS, RETAINED_LINGER_MAX, RETAINED_LINGER_MIN};
 
 /// A retained publish that may be acknowledged, although its entry is not stored yet.
@@ -35,9 +37,16 @@ pub struct EarlyAck {
     is_clearing: bool,
 }
 
-/// The topics of all [`EarlyAck`]s, each with its highest offset in each partition.
+/// The topics of all [`EarlyAck`]s, each with its latest record in each partition.
 #[derive(Default)]
-pub(super) struct EarlyAcks(Mutex<BTreeMap<Arc<str>, BTreeMap<PartitionId, Offset>>>);
+pub(super) struct EarlyAcks(Mutex<BTreeMap<Arc<str>, BTreeMap<PartitionId, LatestRecord>>>);
+
+/// The latest record of a topic in one partition that has an [`EarlyAck`].
+struct LatestRecord {
+    offset: Offset,
+    /// The topic's share of the limits, for this record and the earlier ones.
+    reservation: Option<Reservation>,
+}
 
 /// Keeps deletion on a full disk away from the records that a single node has not scanned. These
 /// may be the only durable form of acknowledged retained messages, also after a restart.
@@ -94,14 +103,17 @@ impl EarlyAck {
 impl Drop for EarlyAck {
     fn drop(&mut self) {
         let mut topics = self.retained.early_acks.0.lock();
-        let Some(offsets) = topics.get_mut(&self.topic) else {
+        let Some(records) = topics.get_mut(&self.topic) else {
             return;
         };
 
-        if offsets.get(&self.partition) == Some(&self.offset) {
-            offsets.remove(&self.partition);
+        if records
+            .get(&self.partition)
+            .is_some_and(|latest| latest.offset == self.offset)
+        {
+            records.remove(&self.partition);
         }
-        if offsets.is_empty() {
+        if records.is_empty() {
             topics.remove(&self.topic);
         }
     }
@@ -116,11 +128,23 @@ impl std::fmt::Debug for EarlyAck {
 // === impl EarlyAcks ===
 
 impl EarlyAcks {
-    fn insert(&self, ack: &EarlyAck) {
+    fn insert(&self, ack: &EarlyAck, reservation: Option<Reservation>) {
         let mut topics = self.0.lock();
-        let offsets = topics.entry(ack.topic.clone()).or_default();
-        let highest = offsets.entry(ack.partition).or_insert(ack.offset);
-        *highest = ack.offset.max(*highest);
+        let records = topics.entry(ack.topic.clone()).or_default();
+        let latest = records.entry(ack.partition).or_insert(LatestRecord {
+            offset: ack.offset,
+            reservation: None,
+        });
+
+        latest.offset = ack.offset.max(latest.offset);
+        if latest.reservation.is_none() {
+            latest.reservation = reservation;
+        }
+    }
+
+    pub(super) fn has_any_in(&self, id: PartitionId) -> bool {
+        let topics = self.0.lock();
+        topics.values().any(|records| records.contains_key(&id))
     }
 
     /// Visits the records whose topics `filter` may match.
@@ -134,9 +158,9 @@ impl EarlyAcks {
         let topics = self.0.lock();
         let first = Bound::Included(prefix.unwrap_or(filter));
         let later = topics.range::<str, _>((first, Bound::Unbounded));
-        for (topic, offsets) in later.take_while(|(topic, _)| is_near(topic)) {
-            for (partition, offset) in offsets {
-                visit(topic, *partition, *offset);
+        for (topic, records) in later.take_while(|(topic, _)| is_near(topic)) {
+            for (partition, latest) in records {
+                visit(topic, *partition, latest.offset);
             }
         }
     }
@@ -148,8 +172,9 @@ impl LocalReader for UnscannedRecords {
     fn needs_from(&self, id: PartitionId, _wanted: Offset) -> Option<Offset> {
         let retained = self.0.upgrade()?;
         let source = retained.known_source(id)?;
-        let is_scanning = source.has_mark() && retained.store.check(source.store_index).is_ok();
-        (is_scanning && is_single_node(&retained.core)).then(|| source.scanned())
+        retained
+            .may_have_early_acks(&source)
+            .then(|| source.scanned())
     }
 }
 
@@ -160,7 +185,7 @@ impl Retained {
     /// may be acknowledged now. The caller must then call [`EarlyAck::store_entry`].
     pub fn early_ack(
         self: &Arc<Self>,
-        candidate: &Candidate,
+        candidate: &mut Candidate,
         pending: &Pending,
         offset: Offset,
     ) -> Option<EarlyAck> {
@@ -180,8 +205,30 @@ impl Retained {
             offset,
             is_clearing: candidate.is_clearing(),
         };
-        self.early_acks.insert(&ack);
+        self.early_acks.insert(&ack, candidate.setting.take());
         Some(ack)
+    }
+
+    /// Whether acknowledged messages may depend on the scan of `source`. They still do if a broker
+    /// has joined the single node since it acknowledged them.
+    pub(super) fn may_have_early_acks(&self, source: &Source) -> bool {
+        if !source.has_mark() || self.store.check(source.store_index).is_err() {
+            return false;
+        }
+
+        is_single_node(&self.core) || self.early_acks.has_any_in(source.id)
+    }
+
+    /// Ends the reservations of the acknowledged messages that have entries. Their tasks may run
+    /// only later, and a topic that was cleared meanwhile must not count against the limits.
+    pub(super) fn end_scanned_reservations(&self) {
+        let mut topics = self.early_acks.0.lock();
+        for (id, latest) in topics.values_mut().flatten() {
+            let source = self.known_source(*id);
+            if source.is_some_and(|source| source.scanned() > latest.offset) {
+                latest.reservation = None;
+            }
+        }
     }
 
     /// Waits until the acknowledged messages that `filters` may match have entries. After a timeout,

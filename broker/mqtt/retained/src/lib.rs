@@ -19,6 +19,7 @@
 //!   derive.rs    from such a partition to entries
 //!   deferred.rs  the entries of QoS 0 messages, which wait in memory for their replacements
 //!   early_ack.rs  a single node's acknowledgements, which do not wait for their entries
+//!   unstored.rs  the acknowledged messages whose entries cannot be stored, which fail a backup
 //!   certificates.rs  the entries of Sparkplug births
 //!   store.rs     `__mqtt_retained`; records.rs has its formats
 //!   apply.rs     from there to the index, and waiting for that
@@ -48,6 +49,7 @@ mod source;
 mod store;
 mod sweep;
 mod turns;
+mod unstored;
 mod walk;
 
 use std::{

@@ -709,7 +709,7 @@ impl Publisher {
             let result = match (ticket.await, pending) {
                 (Ok(appended), Some(pending)) => {
                     let offset = appended.base_offset;
-                    if let Some(ack) = retained.early_ack(&candidate, &pending, offset) {
+                    if let Some(ack) = retained.early_ack(&mut candidate, &pending, offset) {
                         drop(candidate.turn.take());
                         let _ = reply.send(Ok(()));
                         let append_time = env.now().saturating_sub(began);

@@ -112,6 +112,40 @@ async fn catching_up_finds_a_message_that_was_acknowledged_before_its_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clearing_makes_room_although_the_task_of_an_acknowledged_message_is_late() {
+    let mut config = Config::default();
+    config.mqtt.retained_messages_max = 1;
+    let node = Node::start_with(config).await;
+    let publisher = node.connect("p", 0).await.session;
+    let mut first = retained("t/a", "first");
+    store(&publisher, first.clone()).await.expect("stored");
+
+    // What the task of that publish holds for as long as it is not scheduled.
+    let connections = &node.mqtt().connections;
+    let index = &connections.retained;
+    let id = PartitionId {
+        topic: connections.core.image().topic("t").expect("created").id,
+        index: PartitionIndex(0),
+    };
+    let partition = connections.core.led(id).expect("led");
+    let admitted = index.admit(&mut first, "p", true).await.expect("admitted");
+    let mut candidate = admitted.expect("retained");
+    candidate.allow_early_ack(&first);
+    let pending = index.begin(&partition).await.expect("marked");
+    let offset = partition.ends().committed_end.plus(-1);
+    let late = index.early_ack(&mut candidate, &pending, offset);
+    assert!(late.is_some());
+
+    store(&publisher, retained("t/a", ""))
+        .await
+        .expect("cleared");
+    store(&publisher, retained("t/b", "second"))
+        .await
+        .expect("stored");
+    assert_eq!(sweep(&node).await, ["second"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_message_is_deleted_from_the_log_and_a_crash_does_not_bring_it_back() {
     let (mut node, publisher) = start().await;
     for (topic, expiry_s) in [("t/expired", 0), ("t/kept", 3600)] {

@@ -1,7 +1,9 @@
 //! A single node waits for few syncs before it acknowledges, and loses nothing by that.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use mainstem_broker::{Caller, Protocol, TopicError, backup::Store};
+use mainstem_config::Config;
 use mainstem_env::Clock as _;
 use mainstem_metadata::Command;
 use mainstem_simulation::{HostId, SimFs, World};
@@ -15,9 +17,14 @@ use crate::{
 };
 
 const ONE: HostId = HostId(1);
+const TWO: HostId = HostId(2);
 const TOPIC: &str = "state";
 const LAMP: &str = "state/lamp";
 const SEEDS: u64 = 4;
+const FLAGS: &[(&str, &str)] = &[
+    ("log.retention.check.interval.ms", "1000"),
+    ("mainstem.low.space.bytes", "1048576"),
+];
 
 struct Site {
     world: World,
@@ -28,12 +35,23 @@ struct Site {
 impl Site {
     /// Starts a node that has [`TOPIC`] with `configs`, and a first retained message in it.
     async fn start(world: World, configs: &[(&str, &str)]) -> Self {
-        let config = node::config(&[
-            ("log.retention.check.interval.ms", "1000"),
-            ("mainstem.low.space.bytes", "1048576"),
-        ]);
-        let nodes = Nodes::new(&world, vec![config]);
-        let door = nodes.cluster_door(world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env);
+        Self::start_first(world, vec![node::config(FLAGS)], configs).await
+    }
+
+    /// Like [`Site::start`], for the first of `members`. A second one may join later.
+    async fn start_first(
+        world: World,
+        members: Vec<Arc<Config>>,
+        configs: &[(&str, &str)],
+    ) -> Self {
+        let clients = world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env;
+        let door = Door::of_cluster(clients, &[(ONE, &*members[0])]);
+        let has_spare = members.len() > 1;
+        let mut nodes = Nodes::new(&world, members);
+        if has_spare {
+            nodes.hold_back_last();
+        }
+
         let mut site = Self { world, nodes, door };
         site.nodes.start(ONE);
         site.sleep(15_000).await;
@@ -57,6 +75,21 @@ impl Site {
         self.nodes.power_cut(ONE);
         self.nodes.start(ONE);
         self.sleep(15_000).await;
+    }
+
+    /// Leaves enough space to start and to roll a segment, but too little for retained state.
+    async fn fill_disk(&mut self) {
+        self.nodes.set_available(ONE, 0);
+        self.sleep(3000).await;
+        self.nodes.set_available(ONE, 100_000);
+    }
+
+    /// Reads the first page of retained messages, as a backup does.
+    async fn back_up_retained(&self) -> Result<(), TopicError> {
+        let (.., node) = self.nodes.living().remove(0);
+        let caller = Caller::anonymous(Protocol::Kafka, (CLIENTS.ip(), 1).into(), "backup");
+        let page = node.broker.backup_page(&caller, (Store::Retained, 0), 0);
+        page.await.map(drop)
     }
 
     fn syncs(&self) -> u64 {
@@ -175,10 +208,7 @@ fn full_disk_deletes_old_segments_but_no_acknowledged_message_without_an_entry()
             let offset = site.log_end(TOPIC);
             let entries = site.entries();
             retain(&mut device, LAMP, "last").await;
-            site.nodes.set_available(ONE, 0);
-            site.sleep(3000).await;
-            // Enough to start and to roll a segment, but too little for retained state.
-            site.nodes.set_available(ONE, 100_000);
+            site.fill_disk().await;
             if is_cut_while_full {
                 site.cut_power().await;
             }
@@ -191,6 +221,77 @@ fn full_disk_deletes_old_segments_but_no_acknowledged_message_without_an_entry()
             site.sleep(30_000).await;
             assert!(site.log_start().await > offset);
             assert_eq!(site.retained(LAMP).await.as_deref(), Some("last"));
+        });
+    }
+}
+
+#[test]
+fn broker_that_joins_a_full_node_lets_no_acknowledged_message_be_deleted() {
+    mainstem_simulation::run(1, |world| async move {
+        let mut members = node::configs(1, FLAGS);
+        members.push(node::joining(1, FLAGS));
+        let configs = [("retention.ms", "60000"), ("mainstem.flush", "always")];
+        let mut site = Site::start_first(world, members, &configs).await;
+
+        let entries = site.entries();
+        retain(&mut site.device().await, LAMP, "last").await;
+        site.fill_disk().await;
+        assert_eq!(site.entries(), entries, "the disk was not full in time");
+        site.nodes.join(TWO);
+        site.nodes.started(TWO).await;
+        site.sleep(120_000).await;
+
+        site.nodes.set_available(ONE, DISK_BYTES);
+        site.sleep(30_000).await;
+        assert_eq!(site.retained(LAMP).await.as_deref(), Some("last"));
+    });
+}
+
+#[test]
+fn backup_fails_while_an_acknowledged_message_has_no_entry() {
+    for is_cut_while_full in [false, true] {
+        mainstem_simulation::run(1, |world| async move {
+            let mut site = Site::start(world, &[]).await;
+            let entries = site.entries();
+            retain(&mut site.device().await, LAMP, "last").await;
+            site.fill_disk().await;
+            if is_cut_while_full {
+                site.cut_power().await;
+            }
+            assert_eq!(site.entries(), entries, "the disk was not full in time");
+
+            let error = site.back_up_retained().await.unwrap_err();
+            let expected = "partition state-0 has acknowledged retained messages";
+            assert!(error.message.contains(expected), "{}", error.message);
+
+            site.nodes.set_available(ONE, DISK_BYTES);
+            site.sleep(10_000).await;
+            site.back_up_retained().await.unwrap();
+            assert!(site.entries() > entries);
+        });
+    }
+}
+
+#[test]
+fn backup_on_a_full_disk_does_without_the_entries_of_qos_0() {
+    for is_cut_while_full in [false, true] {
+        mainstem_simulation::run(1, |world| async move {
+            let mut site = Site::start(world, &[]).await;
+            let entries = site.entries();
+            let mut device = site.device().await;
+            device.retain_at_qos_0(LAMP, "deferred").await.unwrap();
+            device
+                .publish(("state/plain", 1, 1), "21", false)
+                .await
+                .unwrap();
+            assert_eq!(device.receive().await, Ok(Packet::PubAck(1)));
+            site.fill_disk().await;
+            if is_cut_while_full {
+                site.cut_power().await;
+            }
+
+            site.back_up_retained().await.unwrap();
+            assert_eq!(site.entries(), entries, "the disk was not full in time");
         });
     }
 }
