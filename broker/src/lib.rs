@@ -1,4 +1,4 @@
-//! The broker: the one API that the protocols call.
+//! The broker: the facade that the MQTT protocol, the links and the admin API call.
 //!
 //! [`Broker`] is a cheap handle on one node: topics and topic configs, produce, fetch, offsets,
 //! consumer groups ([`Groups`]), [`Transactions`] and the MQTT side ([`Mqtt`]). The Kafka and MQTT

@@ -19,6 +19,7 @@ use futures_util::future::join_all;
 use mainstem_broker_core::{Core, tier::upload::LocalReader};
 use mainstem_broker_mapping::{QoS, sparkplug};
 use mainstem_broker_mqtt_base::Publish;
+use mainstem_metadata::SegmentFlush;
 use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
 
@@ -48,12 +49,28 @@ struct LatestRecord {
     reservation: Option<Reservation>,
 }
 
-/// Keeps deletion on a full disk away from the records that a single node has not scanned. These
+/// Keeps deletion on a full disk away from the synced records that the scan has not passed. These
 /// may be the only durable form of acknowledged retained messages, also after a restart.
 pub(super) struct UnscannedRecords(pub(super) Weak<Retained>);
 
 fn is_single_node(core: &Core) -> bool {
     core.image().brokers.len() == 1
+}
+
+/// Whether a segment with records from `offset` on syncs before it acknowledges, as those of a single
+/// node do. The metadata still says so after a restart, and after brokers have joined.
+fn syncs_before_ack(core: &Core, id: PartitionId, offset: Offset) -> bool {
+    let image = core.image();
+    let Some(partition) = image.partition(id) else {
+        return false;
+    };
+
+    partition
+        .segments
+        .iter()
+        .rev()
+        .take_while(|segment| segment.end.is_none_or(|end| end > offset))
+        .any(|segment| segment.flush == SegmentFlush::Always)
 }
 
 // === impl Candidate ===
@@ -194,7 +211,10 @@ impl Retained {
 
         // Under another flush policy, the entry may be the only copy that is synced.
         let is_synced = self.core.led(partition).ok()?.ends().synced_end > offset;
-        if !is_synced || !is_single_node(&self.core) {
+        if !is_synced
+            || !is_single_node(&self.core)
+            || !syncs_before_ack(&self.core, partition, offset)
+        {
             return None;
         }
 
@@ -216,7 +236,7 @@ impl Retained {
             return false;
         }
 
-        is_single_node(&self.core) || self.early_acks.has_any_in(source.id)
+        syncs_before_ack(&self.core, source.id, source.scanned())
     }
 
     /// Ends the reservations of the acknowledged messages that have entries. Their tasks may run

@@ -266,9 +266,14 @@ impl MqttAdmin {
     /// Waits until this node has all acknowledged retained messages that match `filter`, as a new
     /// subscription does. Returns whether all have arrived.
     pub(super) async fn load_retained(&self, filter: &str) -> bool {
-        let parts = &self.0;
-        let retained = &parts.retained;
-        parts.starts.join_retained(&[filter]).await;
+        let is_joined = self.0.starts.join_retained(&[filter]).await;
+        self.load_stored_retained(filter).await && is_joined
+    }
+
+    /// Waits until this node has loaded the stored entries that match `filter`. Returns whether it
+    /// has.
+    pub(super) async fn load_stored_retained(&self, filter: &str) -> bool {
+        let retained = &self.0.retained;
         retained.catch_up(&[filter]).await;
         !retained.is_any_silent()
     }

@@ -88,10 +88,13 @@ impl MqttAdmin {
         how: Removal,
         topics: &mut UserTopics,
     ) -> Result<bool, PublishError> {
-        if !self.load_retained("#").await {
+        // A partition without a leader must not prevent the removal of a user.
+        self.0.starts.join_retained(&["#"]).await;
+        if !self.load_stored_retained("#").await {
             let reason = "some retained messages are not loaded";
             return Err(PublishError::Transient(reason.to_owned()));
         }
+
         let user = User {
             principal: Principal::user(name),
             id: Some(id),

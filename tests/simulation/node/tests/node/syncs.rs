@@ -227,24 +227,30 @@ fn full_disk_deletes_old_segments_but_no_acknowledged_message_without_an_entry()
 
 #[test]
 fn broker_that_joins_a_full_node_lets_no_acknowledged_message_be_deleted() {
-    mainstem_simulation::run(1, |world| async move {
-        let mut members = node::configs(1, FLAGS);
-        members.push(node::joining(1, FLAGS));
-        let configs = [("retention.ms", "60000"), ("mainstem.flush", "always")];
-        let mut site = Site::start_first(world, members, &configs).await;
+    for is_cut_while_full in [false, true] {
+        mainstem_simulation::run(1, |world| async move {
+            let mut members = node::configs(1, FLAGS);
+            members.push(node::joining(1, FLAGS));
+            let configs = [("retention.ms", "60000"), ("mainstem.flush", "always")];
+            let mut site = Site::start_first(world, members, &configs).await;
 
-        let entries = site.entries();
-        retain(&mut site.device().await, LAMP, "last").await;
-        site.fill_disk().await;
-        assert_eq!(site.entries(), entries, "the disk was not full in time");
-        site.nodes.join(TWO);
-        site.nodes.started(TWO).await;
-        site.sleep(120_000).await;
+            let entries = site.entries();
+            retain(&mut site.device().await, LAMP, "last").await;
+            site.fill_disk().await;
+            assert_eq!(site.entries(), entries, "the disk was not full in time");
 
-        site.nodes.set_available(ONE, DISK_BYTES);
-        site.sleep(30_000).await;
-        assert_eq!(site.retained(LAMP).await.as_deref(), Some("last"));
-    });
+            site.nodes.join(TWO);
+            site.nodes.started(TWO).await;
+            if is_cut_while_full {
+                site.cut_power().await;
+            }
+            site.sleep(120_000).await;
+
+            site.nodes.set_available(ONE, DISK_BYTES);
+            site.sleep(30_000).await;
+            assert_eq!(site.retained(LAMP).await.as_deref(), Some("last"));
+        });
+    }
 }
 
 #[test]
