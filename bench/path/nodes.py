@@ -17,9 +17,9 @@ from ..security.access import Login, add_users
 from ..security.brokers import Node
 from .callgrind import CountedProgram, paused
 
-SETTINGS = ("--set=mainstem.flush=os", "--set=mainstem.io.shards=2")
-# A node must not be fenced because callgrind slows its start.
-CLUSTER_SETTINGS = (*SETTINGS, "--set=broker.session.timeout.ms=30000")
+SETTINGS = ("--set=mainstem.flush=os", "--set=mainstem.io.shards=2", "--set=mainstem.scheduler=mainstem")
+# A node must not be fenced because callgrind slows its start. A leader waits for forwarded appends as a busy one does.
+CLUSTER_SETTINGS = (*SETTINGS, "--set=broker.session.timeout.ms=30000", "--set=mqtt.linger.ms=3")
 
 
 class SteppingClient(Client):

@@ -194,9 +194,9 @@ section! {
         /// set or its `retention.ms` is raised.
         "mqtt.created.topics.disk.percent" => created_topics_disk_percent: u8 = 20, Int, ints(1, 100);
         /// Milliseconds for which the publishes of clients that send at most ten packets a second may
-        /// wait on a busy node, so that they share a wake-up and a batch; 0 never waits. In a cluster,
-        /// their acknowledgements may wait about four times as long. Unless the key is set, the wait
-        /// grows to 6 or 9 while these publishes go to two or more leaders.
+        /// wait, so that they share a wake-up and a batch; 0 never waits. In a cluster, their
+        /// acknowledgements may wait about four times as long. Unless the key is set, only a node that
+        /// is short of CPU waits: for 1 to 3, and up to 9 if it is very busy and has several leaders.
         "mqtt.linger.ms" => linger_ms: u64 = 3, Long, ints(0, 50);
         /// Milliseconds that a write to a client may make no progress before the client is
         /// disconnected. Unless the key is set, a client that delays no other client gets 1.5 times

@@ -12,6 +12,7 @@
 mod admission;
 mod budget;
 mod clock;
+mod cpu_load;
 mod fs;
 mod memfs;
 mod memory;
@@ -32,6 +33,7 @@ use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 pub use admission::{AdmissionClass, AdmissionLoad, AdmissionQueue};
 pub use budget::{TURN_BYTES, charge_work};
 pub use clock::{Clock, RealClock};
+pub use cpu_load::CpuLoad;
 pub use fs::{DirEntry, DirLock, File, FilePosition, Fs, OpenMode, RealFs, Space};
 pub use memfs::MemFs;
 pub use memory::{Memory, MemoryKind, MemoryLease, MemoryShare, MemoryWait};
@@ -101,6 +103,13 @@ impl Env {
     /// Returns the node's budget of memory, which is unlimited unless [`Env::with_memory`] set one.
     pub fn memory(&self) -> &Memory {
         self.tasks.memory().unwrap_or_else(|| Memory::unlimited())
+    }
+
+    /// Returns how scarce the node's CPU is. Work that could wait for a batch asks this each time,
+    /// which also keeps the measurement going. Only [`Workers`] measure. Any other environment, such
+    /// as the simulation's, is always very busy.
+    pub fn cpu_load(&self) -> CpuLoad {
+        self.tasks.cpu_load()
     }
 
     /// Returns the time since an arbitrary origin. The value never decreases.

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::{BoxFuture, Memory};
+use crate::{BoxFuture, CpuLoad, Memory};
 
 /// Starts asynchronous tasks and blocking work.
 pub trait Tasks: Send + Sync {
@@ -54,6 +54,11 @@ pub trait Tasks: Send + Sync {
     /// wakes itself in this poll. Users call [`Env::run_last`](crate::Env::run_last).
     fn queue_last(&self) -> bool {
         false
+    }
+
+    /// Returns how scarce CPU is for the tasks. Users call [`Env::cpu_load`](crate::Env::cpu_load).
+    fn cpu_load(&self) -> CpuLoad {
+        CpuLoad::VeryBusy
     }
 
     /// Returns the budget of memory that the tasks share, if they have one. Users call

@@ -5,7 +5,7 @@ use std::{io, num::NonZeroUsize, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::{BoxFuture, Env, RealTasks, Scheduler, Tasks};
+use crate::{BoxFuture, CpuLoad, Env, RealTasks, Scheduler, Tasks, cpu_load::LoadGauge};
 
 /// Either kind of worker threads. A clone is another handle to the same threads.
 #[derive(Clone)]
@@ -22,6 +22,7 @@ pub struct TokioWorkers {
     handle: Handle,
     /// `None` after the shutdown.
     runtime: Arc<Mutex<Option<Runtime>>>,
+    gauge: Arc<LoadGauge>,
 }
 
 // === impl Workers ===
@@ -93,6 +94,7 @@ impl TokioWorkers {
         Ok(Self {
             handle: runtime.handle().clone(),
             runtime: Arc::new(Mutex::new(Some(runtime))),
+            gauge: LoadGauge::new(count),
         })
     }
 
@@ -126,6 +128,10 @@ impl Tasks for TokioWorkers {
         future: BoxFuture<'static, ()>,
     ) -> io::Result<()> {
         RealTasks.dedicated(name, number, future)
+    }
+
+    fn cpu_load(&self) -> CpuLoad {
+        self.gauge.load()
     }
 }
 

@@ -70,6 +70,7 @@ fn log_options(deps: &NodeDeps) -> LogOptions {
     let config = &deps.config;
     let storage = &config.storage;
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let is_unset = |key| config.configured_value_of(key).is_none();
     LogOptions {
         shards: if storage.shards == 0 {
             cores
@@ -81,7 +82,9 @@ fn log_options(deps: &NodeDeps) -> LogOptions {
         journal_bytes: storage.journal_bytes,
         journal_total_bytes_max: storage.journal_total_bytes_max,
         journal_linger: Duration::from_millis(storage.journal_linger_ms),
+        journal_linger_follows_load: is_unset("mainstem.journal.linger.ms"),
         forwarded_linger: Duration::from_millis(config.mqtt.linger_ms),
+        forwarded_linger_follows_load: is_unset("mqtt.linger.ms"),
         index_interval_bytes: storage.index_interval_bytes,
         low_space_bytes: storage.low_space_bytes,
         producer_expiry: Duration::from_millis(

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 pub use self::lease::{MemoryLease, MemoryWait};
-use crate::{BoxFuture, Tasks};
+use crate::{BoxFuture, CpuLoad, Tasks};
 
 /// A request of at most this size does not wait behind larger ones.
 const SMALL_BYTES_MAX: usize = 64 << 10;
@@ -381,6 +381,10 @@ impl Tasks for BudgetedTasks {
 
     fn queue_last(&self) -> bool {
         self.tasks.queue_last()
+    }
+
+    fn cpu_load(&self) -> CpuLoad {
+        self.tasks.cpu_load()
     }
 
     fn memory(&self) -> Option<&Memory> {

@@ -1,6 +1,7 @@
 //! The network interface for listening and connecting, and the implementation on TCP.
 
 mod pacer;
+mod pass_period;
 mod pass_schedule;
 mod socket;
 mod tcp;

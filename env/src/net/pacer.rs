@@ -5,6 +5,9 @@
 //! each packet wakes the pacer at once. Under load no thread waits on that queue, and the pacer
 //! empties the queue once in each period.
 //!
+//! A pacer that [follows the load](Pacer::follow_load) takes sockets and runs passes only while the
+//! node is busy, and fits its period to the rate of the packets.
+//!
 //! ```text
 //! runtime's epoll ── gate (epoll) ── sockets (epoll) ── quiet sockets
 //!                              closed under load
@@ -37,8 +40,8 @@ use tokio::{
     sync::{Notify, oneshot},
 };
 
-use super::pass_schedule::PassSchedule;
-use crate::{Env, Unfinished, UnfinishedWork};
+use super::{pass_period::PassPeriod, pass_schedule::PassSchedule};
+use crate::{CpuLoad, Env, Unfinished, UnfinishedWork};
 
 /// The number of packets within one period at which periodic passes begin.
 const BUSY_PACKETS: usize = 4;
@@ -57,11 +60,14 @@ pub struct Pacer {
 
 struct PacerQueue {
     env: Env,
+    /// The period that the pacer has started with.
     period: Duration,
+    /// True after [`Pacer::follow_load`].
+    follows_load: AtomicBool,
     /// The factor of [`Pacer::stretch`].
     stretch: AtomicU32,
-    /// True while the sockets are read in periodic passes.
-    is_busy: AtomicBool,
+    /// The period of the passes. `None` while each packet is read at once.
+    busy_period: Mutex<Option<Duration>>,
     /// The sockets that have closed, or that [`Pacer::catch_up`] has found readable, and whose
     /// connections have not handled the event yet.
     unhandled: Unfinished,
@@ -108,8 +114,9 @@ impl Pacer {
         let queue = Arc::new(PacerQueue {
             env: env.clone(),
             period,
+            follows_load: AtomicBool::new(false),
             stretch: AtomicU32::new(1),
-            is_busy: AtomicBool::new(false),
+            busy_period: Mutex::new(None),
             unhandled: Unfinished::default(),
             sockets: epoll::create(CreateFlags::CLOEXEC)?,
             prompted: Notify::new(),
@@ -141,13 +148,17 @@ impl Pacer {
 
     /// Returns the period of the passes, or `None` while each packet is read at once.
     pub fn busy_period(&self) -> Option<Duration> {
-        self.queue
-            .is_busy
-            .load(Relaxed)
-            .then(|| self.queue.period())
+        *self.queue.busy_period.lock()
     }
 
-    /// Makes the period `factor` times the one that the pacer has started with.
+    /// Limits pacing to the times when the node is [busy](Env::cpu_load). The period that the pacer
+    /// has started with becomes the longest one, before any stretch.
+    pub fn follow_load(&self) {
+        self.queue.follows_load.store(true, Relaxed);
+    }
+
+    /// Multiplies the period by `factor`. A pacer that follows the load does so only while the node
+    /// is very busy.
     pub fn stretch(&self, factor: u32) {
         self.queue.stretch.store(factor.max(1), Relaxed);
     }
@@ -176,6 +187,12 @@ impl Pacer {
         self.queue.unhandled.wait(&self.queue.env).await;
     }
 
+    /// Whether a quiet socket belongs in this pacer's queue now. Without passes, that queue only adds
+    /// a step to the way of each packet.
+    pub(super) fn wants_sockets(&self) -> bool {
+        !self.queue.follows_load.load(Relaxed) || self.queue.env.cpu_load() > CpuLoad::Light
+    }
+
     pub(super) fn register(&self, socket: &TcpStream) -> io::Result<PacerRegistration> {
         let slot = Arc::<Mutex<PacedSocket>>::default();
         let registration = PacerRegistration {
@@ -193,8 +210,14 @@ impl Pacer {
 // === impl PacerQueue ===
 
 impl PacerQueue {
-    fn period(&self) -> Duration {
-        self.period * self.stretch.load(Relaxed)
+    /// Returns the period that passes would have now, or `None` if the node has CPU to spare.
+    fn period(&self, fitted: &PassPeriod) -> Option<Duration> {
+        let stretch = self.stretch.load(Relaxed);
+        if self.follows_load.load(Relaxed) {
+            fitted.at(self.env.cpu_load(), stretch)
+        } else {
+            Some(self.period * stretch)
+        }
     }
 
     /// Runs the pacer's task, which ends only with the runtime.
@@ -203,38 +226,55 @@ impl PacerQueue {
             epoll::modify(gate, &self.sockets, EventData::new_u64(0), flags)
                 .expect("changing a registration takes no resource");
         };
-        loop {
-            let mut since = env.now();
-            let mut packets = self.wake_readers();
-            while packets < BUSY_PACKETS {
-                let Ok(mut ready) = gate.readable().await else {
-                    return;
-                };
-                ready.clear_ready();
-                let now = env.now();
-                if now >= since + self.period() {
-                    (since, packets) = (now, 0);
-                }
-                packets += self.wake_readers();
-            }
+        let mut fitted = PassPeriod::new(self.period, env.now());
+        while let Some(period) = self.read_at_once(env, gate, &mut fitted).await {
             set_gate(EventFlags::empty());
-            self.is_busy.store(true, Relaxed);
             env.tasks.set_rounds(true);
-            self.run_passes(env).await;
+            self.run_passes(env, period, &mut fitted).await;
             env.tasks.set_rounds(false);
-            self.is_busy.store(false, Relaxed);
+            *self.busy_period.lock() = None;
             set_gate(EventFlags::IN);
         }
     }
 
-    /// Runs a pass in each period, until a period has no packet.
-    async fn run_passes(&self, env: &Env) {
-        let sleep_until = |at: Duration| env.sleep(at.saturating_sub(env.now()));
-        let mut schedule = PassSchedule::new(self.period(), env.now());
-        let mut timer = sleep_until(schedule.due());
+    /// Wakes the reader of each packet at once until passes are due, and returns their period.
+    /// Returns `None` if the runtime has ended.
+    async fn read_at_once(
+        &self,
+        env: &Env,
+        gate: &AsyncFd<OwnedFd>,
+        fitted: &mut PassPeriod,
+    ) -> Option<Duration> {
+        let mut since = env.now();
+        let mut packets = 0;
         loop {
-            let period = self.period();
+            let now = env.now();
+            let found = self.wake_readers();
+            fitted.count(found, now);
+
+            if let Some(period) = self.period(fitted) {
+                if now >= since + period {
+                    (since, packets) = (now, 0);
+                }
+                packets += found;
+                if packets >= BUSY_PACKETS {
+                    return Some(period);
+                }
+            }
+
+            gate.readable().await.ok()?.clear_ready();
+        }
+    }
+
+    /// Runs a pass in each period, until a period has no packet or the node has CPU to spare.
+    async fn run_passes(&self, env: &Env, first_period: Duration, fitted: &mut PassPeriod) {
+        let sleep_until = |at: Duration| env.sleep(at.saturating_sub(env.now()));
+        let mut schedule = PassSchedule::new(first_period, env.now());
+        let mut timer = sleep_until(schedule.due());
+        while let Some(period) = self.period(fitted) {
+            *self.busy_period.lock() = Some(period);
             schedule.set_period(period);
+
             // Tokio wakes its driver for each new timer that is the earliest. The timer of the
             // following pass is polled, and so registered, while an earlier one exists.
             let following_due = schedule.due() + period;
@@ -245,6 +285,7 @@ impl PacerQueue {
                 () = &mut timer => false,
                 () = &mut following => false,
             };
+
             let starts_pass = if is_prompted {
                 schedule.prompt(env.now())
             } else {
@@ -254,10 +295,13 @@ impl PacerQueue {
             if starts_pass {
                 let packets = self.wake_readers();
                 self.passed.notify_waiters();
-                if schedule.ends_after(packets, env.now()) {
+                let now = env.now();
+                fitted.count(packets, now);
+                if schedule.ends_after(packets, now) {
                     return;
                 }
             }
+
             timer = if schedule.due() == following_due {
                 following
             } else {

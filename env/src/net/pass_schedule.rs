@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 /// The time by which a timer is rounded up.
-const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
+pub(super) const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 /// The fewest periods between two shifts of the timer. Prompts that this node's own passes cause are
 /// early however often the timer shifts.
 const SHIFT_PERIODS_MIN: u32 = 16;

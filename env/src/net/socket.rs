@@ -1,5 +1,5 @@
 //! An accepted socket, which moves between the runtime and a [`Pacer`] as the client's packet rate
-//! changes.
+//! or the node's load changes.
 
 use std::{
     io::{self, IoSlice, Write},
@@ -55,19 +55,21 @@ impl Socket {
         }
     }
 
-    /// Records a read that has drained the socket, and changes the queue if the client's rate has
-    /// changed.
+    /// Records a read that has drained the socket, and changes the queue if the client's rate or
+    /// the node's load has changed.
     fn note_arrival(&mut self, context: &Context<'_>) {
-        if self.pacer.is_none() {
+        let Some(pacer) = &self.pacer else {
             return;
-        }
+        };
         #[expect(clippy::disallowed_methods, reason = "this is the injected network")]
         let now = Instant::now();
         self.pauses = match self.read_at.replace(now) {
             Some(last) if now - last >= PAUSE => self.pauses.saturating_add(1),
             _ => 0,
         };
-        if (self.pauses >= PAUSES_MIN) != matches!(self.state, SocketMode::Paced(..)) {
+
+        let should_be_paced = self.pauses >= PAUSES_MIN && pacer.wants_sockets();
+        if should_be_paced != matches!(self.state, SocketMode::Paced(..)) {
             self.change_queue(context);
         }
     }

@@ -48,7 +48,7 @@ use std::{
 use async_task::{ScheduleInfo, WithInfo};
 
 use self::{pool::Pool, worker::Profile};
-use crate::{BoxFuture, Env, RealTasks, Tasks};
+use crate::{BoxFuture, CpuLoad, Env, RealTasks, Tasks, cpu_load::LoadGauge};
 
 /// The default slice, which is several times the cost of waking a thread, and small compared with
 /// network latency.
@@ -67,6 +67,7 @@ pub struct SchedulerOptions {
 #[derive(Clone)]
 pub struct Scheduler {
     pool: Arc<Pool>,
+    gauge: Arc<LoadGauge>,
 }
 
 /// A guard that removes a task from the pool's list when the task's future is dropped.
@@ -100,7 +101,8 @@ impl Scheduler {
         for _ in 0..options.cores.get() {
             worker::start(&pool)?;
         }
-        Ok(Self { pool })
+        let gauge = LoadGauge::new(options.cores);
+        Ok(Self { pool, gauge })
     }
 
     /// Returns the real environment, with tasks that run on this scheduler.
@@ -204,6 +206,10 @@ impl Tasks for Scheduler {
 
     fn queue_last(&self) -> bool {
         self.pool.has_rounds.load(Relaxed) && worker::queue_last()
+    }
+
+    fn cpu_load(&self) -> CpuLoad {
+        self.gauge.load()
     }
 }
 

@@ -26,8 +26,12 @@ pub struct LogOptions {
     pub journal_total_bytes_max: u64,
     /// The interval between journal syncs while only [`crate::Ack::Unhurried`] appends wait.
     pub journal_linger: Duration,
+    /// True if `journal_linger` applies only while the node is [busy](mainstem_env::Env::cpu_load).
+    pub journal_linger_follows_load: bool,
     /// The interval between writes that hold only [`crate::Ack::Deferrable`] appends.
     pub forwarded_linger: Duration,
+    /// True if `forwarded_linger` applies only while the node is busy, and such appends are frequent.
+    pub forwarded_linger_follows_load: bool,
     /// The bytes of a segment per index entry.
     pub index_interval_bytes: u32,
     /// The free space below which appends are rejected. Internal topics may continue down to a
@@ -72,7 +76,9 @@ impl LogOptions {
             journal_bytes: 64 << 20,
             journal_total_bytes_max: 256 << 20,
             journal_linger: Duration::from_millis(1),
+            journal_linger_follows_load: false,
             forwarded_linger: Duration::ZERO,
+            forwarded_linger_follows_load: false,
             index_interval_bytes: 4096,
             low_space_bytes: 256 << 20,
             producer_expiry: Duration::from_secs(24 * 60 * 60),

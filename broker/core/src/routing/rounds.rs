@@ -2,8 +2,8 @@
 //!
 //! Each leader makes one round for each pass of its [`Pacer`], and a round wakes all its followers and
 //! consumers. So this node counts the leaders that its quiet clients publish to, and stretches its
-//! period by their number. Each pass then also ends the wait of the forwarded appends in all shards,
-//! so that they share the round (decision 0100).
+//! period by their number while it is very busy. With several leaders, each pass also ends the wait of
+//! the forwarded appends in all shards, so that they share the round (decision 0100).
 
 use std::{
     collections::BTreeMap,
@@ -118,8 +118,8 @@ fn count_leaders(sample: &BTreeMap<BrokerId, usize>) -> u32 {
     u32::try_from((total + most / 2) / most).unwrap_or(u32::MAX)
 }
 
-/// Returns the factor by which the period grows for this number of leaders. A period that the
-/// operator has set does not grow.
+/// Returns the factor by which a very busy node's period grows for this number of leaders. A period
+/// that the operator has set does not grow.
 fn stretch(config: &Config, leaders: u32) -> u32 {
     if config.configured_value_of("mqtt.linger.ms").is_some() {
         return 1;

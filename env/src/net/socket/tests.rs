@@ -1,14 +1,41 @@
 #![allow(clippy::disallowed_methods, reason = "these are real sockets")]
 
-use std::{cell::Cell, future::poll_fn, io::Read};
+use std::{cell::Cell, future::poll_fn, io::Read, sync::Arc};
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::Env;
+use crate::{BoxFuture, CpuLoad, Env, RealTasks, Tasks};
 
 /// No pass comes during a test.
 const NEVER: Duration = Duration::from_secs(3600);
+
+/// Tasks whose load the test sets.
+struct LoadedTasks(Mutex<CpuLoad>);
+
+impl Tasks for LoadedTasks {
+    fn spawn(&self, name: &'static str, future: BoxFuture<'static, ()>) {
+        RealTasks.spawn(name, future);
+    }
+
+    fn blocking(&self, name: &'static str, work: Box<dyn FnOnce() + Send>) {
+        RealTasks.blocking(name, work);
+    }
+
+    fn cpu_load(&self) -> CpuLoad {
+        *self.0.lock()
+    }
+}
+
+fn pacer_at(load: CpuLoad) -> (Pacer, Arc<LoadedTasks>) {
+    let tasks = Arc::new(LoadedTasks(Mutex::new(load)));
+    let env = Env {
+        tasks: tasks.clone(),
+        ..Env::real()
+    };
+    (Pacer::start(&env, NEVER).expect("a pacer"), tasks)
+}
 
 fn is_paced(socket: &Socket) -> bool {
     matches!(socket.state, SocketMode::Paced(..))
@@ -92,6 +119,42 @@ async fn under_load_packets_wait_for_a_pass_and_others_do_not() {
     assert_eq!(pacer.busy_period(), Some(NEVER));
     pacer.pass();
     assert!(is_readable(&mut socket).await);
+}
+
+#[tokio::test]
+async fn a_pacer_that_follows_the_load_has_sockets_and_passes_only_on_a_busy_node() {
+    let (pacer, tasks) = pacer_at(CpuLoad::Light);
+    pacer.follow_load();
+    let (mut client, mut socket) = connect(&pacer).await;
+    for _ in 0..20 {
+        exchange(&mut client, &mut socket, true).await;
+        assert!(!is_paced(&socket));
+    }
+
+    *tasks.0.lock() = CpuLoad::Busy;
+    pacer.stretch(3);
+    while pacer.busy_period().is_none() {
+        exchange(&mut client, &mut socket, true).await;
+    }
+    assert!(is_paced(&socket));
+    assert!(pacer.busy_period() <= Some(NEVER));
+
+    // The prompt stands in for the timer of the next pass.
+    *tasks.0.lock() = CpuLoad::Light;
+    pacer.prompt();
+    exchange(&mut client, &mut socket, true).await;
+    assert_eq!(pacer.busy_period(), None);
+    assert!(!is_paced(&socket));
+}
+
+#[tokio::test]
+async fn a_pacer_with_a_fixed_period_ignores_the_load() {
+    let (pacer, _) = pacer_at(CpuLoad::Light);
+    let (mut client, mut socket) = paced(&pacer).await;
+    for _ in 0..4 {
+        exchange(&mut client, &mut socket, true).await;
+    }
+    assert_eq!(pacer.busy_period(), Some(NEVER));
 }
 
 #[tokio::test]

@@ -135,15 +135,20 @@ pub(crate) struct ListenerRules {
     pub(crate) is_advertised: bool,
 }
 
-fn start_pacer(env: &Env, linger_ms: u64) -> Option<Pacer> {
-    if linger_ms == 0 {
+fn start_pacer(env: &Env, config: &Config) -> Option<Pacer> {
+    if config.mqtt.linger_ms == 0 {
         return None;
     }
-    let period = std::time::Duration::from_millis(linger_ms);
-    env.net.pacer(env, period).unwrap_or_else(|error| {
+
+    let period = std::time::Duration::from_millis(config.mqtt.linger_ms);
+    let pacer = env.net.pacer(env, period).unwrap_or_else(|error| {
         tracing::warn!(%error, "failed to set up mqtt.linger.ms: every packet is read at once");
         None
-    })
+    })?;
+    if config.configured_value_of("mqtt.linger.ms").is_none() {
+        pacer.follow_load();
+    }
+    Some(pacer)
 }
 
 // === impl Transport ===
@@ -213,7 +218,7 @@ impl MqttProtocol {
                 .is_none(),
             connect_bytes_max: wire(connect_bytes_max.min(packet_bytes_max)),
             packet_bytes_max: wire(packet_bytes_max),
-            pacer: start_pacer(&deps.env, mqtt.linger_ms),
+            pacer: start_pacer(&deps.env, &deps.config),
             env: deps.env,
             config: deps.config,
             broker: deps.broker,

@@ -209,6 +209,15 @@ const QOS2_HEADER_BYTES: usize = 28;
 /// The prefix of a transient session's id.
 const TRANSIENT_PREFIX: &[u8; 4] = b"temp";
 
+// === impl Ack ===
+
+impl Ack {
+    /// Whether the append may wait for those of other clients.
+    pub(crate) fn is_unhurried(self) -> bool {
+        matches!(self, Self::Unhurried | Self::Deferrable)
+    }
+}
+
 // === impl Append ===
 
 impl Append {

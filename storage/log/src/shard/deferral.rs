@@ -4,8 +4,13 @@
 //! would write one batch per node in each period. So the appends that other nodes forward wait for
 //! the leader's own share, or for the period's end. The batches of other leaders are served
 //! meanwhile, and any other message ends the wait.
+//!
+//! A deferral that follows the load waits only on a busy node, and only if the last periods had enough
+//! appends to share a batch, or the node announces its passes.
 
 use std::time::Duration;
+
+use mainstem_env::CpuLoad;
 
 use crate::partition::append::Ack;
 
@@ -13,6 +18,10 @@ use crate::partition::append::Ack;
 const SLACK: Duration = Duration::from_millis(1);
 /// The number of waiting appends that makes a batch worth writing at once.
 const APPENDS_MAX: usize = 256;
+/// The number of periods over which unhurried appends are counted.
+const COUNTED_PERIODS: u32 = 32;
+/// The average number of unhurried appends in a period from which a wait saves enough writes.
+const FREQUENT_APPENDS: f64 = 2.0;
 
 pub(super) struct Deferral {
     period: Duration,
@@ -22,6 +31,13 @@ pub(super) struct Deferral {
     pass_by: Option<Duration>,
     /// The end of the current wait.
     until: Option<Duration>,
+    /// The node's last known load. `None` unless the deferral follows the load.
+    load: Option<CpuLoad>,
+    /// The number of unhurried appends that were released since `counted_from`.
+    counted: usize,
+    counted_from: Duration,
+    /// True if the last count has reached [`FREQUENT_APPENDS`].
+    is_frequent: bool,
 }
 
 // === impl Deferral ===
@@ -34,12 +50,21 @@ impl Deferral {
             written_at: None,
             pass_by: None,
             until: None,
+            load: None,
+            counted: 0,
+            counted_from: Duration::ZERO,
+            is_frequent: false,
         }
     }
 
     /// Returns the time at which the shard must call [`Deferral::releases`] again.
     pub(super) fn deadline(&self) -> Option<Duration> {
         self.until
+    }
+
+    /// Lets the following waits depend on the node's `load`.
+    pub(super) fn follow(&mut self, load: CpuLoad) {
+        self.load = Some(load);
     }
 
     /// Lets the appends that arrive from now on wait for a pass that comes by the time `at`.
@@ -51,21 +76,47 @@ impl Deferral {
     /// message that is not an append, and omits the batches of other leaders.
     pub(super) fn releases(
         &mut self,
-        mut acks: impl Iterator<Item = Option<Ack>> + Clone,
+        acks: impl Iterator<Item = Option<Ack>> + Clone,
         now: Duration,
     ) -> bool {
-        let period_end = self.written_at.map(|at| at + self.period + SLACK);
-        self.until = period_end.max(self.pass_by).filter(|until| {
+        self.until = self.period_end().max(self.pass_by).filter(|until| {
             !self.period.is_zero()
                 && now < *until
                 && (1..APPENDS_MAX).contains(&acks.clone().count())
                 && acks.clone().all(|ack| ack == Some(Ack::Deferrable))
         });
-        let is_unhurried = |ack| matches!(ack, Some(Ack::Unhurried | Ack::Deferrable));
-        if self.until.is_none() && acks.any(is_unhurried) {
-            self.written_at = Some(now);
+        if self.until.is_some() {
+            return false;
         }
-        self.until.is_none()
+
+        let unhurried = acks.flatten().filter(|ack| ack.is_unhurried()).count();
+        if unhurried > 0 {
+            self.written_at = Some(now);
+            self.count(unhurried, now);
+        }
+        true
+    }
+
+    /// Returns the end of the period since the last write, or `None` if a wait would save too little.
+    fn period_end(&self) -> Option<Duration> {
+        if let Some(load) = self.load
+            && (load == CpuLoad::Light || !self.is_frequent)
+        {
+            return None;
+        }
+
+        self.written_at.map(|at| at + self.period + SLACK)
+    }
+
+    fn count(&mut self, appends: usize, now: Duration) {
+        self.counted += appends;
+        let span = now.saturating_sub(self.counted_from);
+        if span > self.period * COUNTED_PERIODS {
+            let per_period = self.counted as f64 * self.period.div_duration_f64(span);
+            self.is_frequent = per_period >= FREQUENT_APPENDS;
+            self.counted = 0;
+            self.counted_from = now;
+        }
     }
 }
 
@@ -125,6 +176,37 @@ mod tests {
             assert!(releases(&mut waiting(), &[FORWARDED, other], 102));
         }
         assert!(releases(&mut waiting(), &[FORWARDED; APPENDS_MAX], 102));
+    }
+
+    /// Forwards an append every `gap_ms` for two seconds, and returns the number of appends in the
+    /// largest write of the last second.
+    fn largest_write(deferral: &mut Deferral, from_ms: u64, gap_ms: u64) -> usize {
+        let mut waiting = Vec::new();
+        let mut largest = 0;
+        for ms in 0..2000 {
+            if ms % gap_ms == 0 {
+                waiting.push(FORWARDED);
+            }
+            if !waiting.is_empty() && releases(deferral, &waiting, from_ms + ms) {
+                if ms >= 1000 {
+                    largest = largest.max(waiting.len());
+                }
+                waiting.clear();
+            }
+        }
+        largest
+    }
+
+    #[test]
+    fn a_deferral_that_follows_the_load_waits_only_for_frequent_appends_on_a_busy_node() {
+        let mut deferral = Deferral::new(Duration::from_millis(10));
+        assert_eq!(largest_write(&mut deferral, 0, 8), 2, "a fixed one");
+
+        deferral.follow(CpuLoad::Light);
+        assert_eq!(largest_write(&mut deferral, 2000, 1), 1);
+        deferral.follow(CpuLoad::Busy);
+        assert_eq!(largest_write(&mut deferral, 4000, 1), 11);
+        assert_eq!(largest_write(&mut deferral, 6000, 8), 1);
     }
 
     #[test]

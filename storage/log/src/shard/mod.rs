@@ -31,6 +31,7 @@ use crate::{
     options::LogOptions,
     partition::{
         Tools,
+        append::Ack,
         shared::{SharedPartition, Status},
         spec::{PartitionSettings, Role},
     },
@@ -299,6 +300,7 @@ impl Shard {
                 ShardWakeup::Timer => timer = None,
             }
             if !messages.is_empty() {
+                self.follow_load(&messages);
                 let others = messages.iter().filter(|message| !message.is_replica());
                 if self
                     .deferral
@@ -323,6 +325,22 @@ impl Shard {
         if let Some(reply) = self.closing.take() {
             let result = self.shut_down().await;
             let _ = reply.send(result);
+        }
+    }
+
+    /// Passes the node's load to the waits that follow it, if any of `messages` could wait.
+    fn follow_load(&mut self, messages: &[Message]) {
+        let mut acks = messages.iter().filter_map(Message::ack);
+        if !acks.any(Ack::is_unhurried) {
+            return;
+        }
+
+        let load = self.core.env.cpu_load();
+        if self.core.options.journal_linger_follows_load {
+            self.core.linger.follow(load);
+        }
+        if self.core.options.forwarded_linger_follows_load {
+            self.deferral.follow(load);
         }
     }
 

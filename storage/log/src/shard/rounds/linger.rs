@@ -4,8 +4,12 @@
 //! arrive during a sync, the next sync starts one period after that sync began, provided that all
 //! these appends are [`Ack::Unhurried`]. Any other append ends the wait, because that append's
 //! client may send nothing more before the acknowledgement.
+//!
+//! A linger that follows the load does not wait while the node has CPU to spare.
 
 use std::time::Duration;
+
+use mainstem_env::CpuLoad;
 
 use crate::partition::append::Ack;
 
@@ -13,6 +17,8 @@ use crate::partition::append::Ack;
 #[derive(Debug)]
 pub(crate) struct Linger {
     period: Duration,
+    /// False while the node has CPU to spare, if the linger follows the load.
+    is_worthwhile: bool,
     /// The end of the current wait.
     until: Option<Duration>,
     /// The appends that have arrived since the last round started.
@@ -33,6 +39,7 @@ impl Linger {
     pub(crate) fn new(period: Duration) -> Self {
         Self {
             period,
+            is_worthwhile: true,
             until: None,
             waiting: Urgency::None,
         }
@@ -43,17 +50,23 @@ impl Linger {
         self.until
     }
 
+    /// Lets the following waits depend on the node's `load`.
+    pub(crate) fn follow(&mut self, load: CpuLoad) {
+        self.is_worthwhile = load > CpuLoad::Light;
+    }
+
     /// Records that an append has begun to wait for a sync.
     pub(crate) fn arrived(&mut self, ack: Ack) {
-        self.waiting = self.waiting.max(match ack {
-            Ack::Unhurried | Ack::Deferrable => Urgency::AllUnhurried,
-            _ => Urgency::Urgent,
+        self.waiting = self.waiting.max(if ack.is_unhurried() {
+            Urgency::AllUnhurried
+        } else {
+            Urgency::Urgent
         });
     }
 
     /// Records the end of the round that began at `started`.
     pub(super) fn round_over(&mut self, started: Duration) {
-        self.until = Some(started + self.period);
+        self.until = self.is_worthwhile.then(|| started + self.period);
     }
 
     /// Returns true if a round may start. The waiting appends then count as part of that round.
@@ -61,7 +74,8 @@ impl Linger {
         if self.waiting == Urgency::AllUnhurried && self.until.is_some_and(|until| now < until) {
             return false;
         }
-        *self = Self::new(self.period);
+        self.until = None;
+        self.waiting = Urgency::None;
         true
     }
 }
@@ -93,6 +107,22 @@ mod tests {
         assert!(!linger.may_start(ms(109)));
         assert!(linger.may_start(ms(110)));
         assert_eq!(linger.deadline(), None);
+    }
+
+    #[test]
+    fn a_linger_that_follows_the_load_waits_only_on_a_busy_node() {
+        let mut linger = Linger::new(PERIOD);
+        for (start, load) in [
+            (100, CpuLoad::Light),
+            (200, CpuLoad::Busy),
+            (300, CpuLoad::Light),
+        ] {
+            linger.follow(load);
+            assert!(linger.may_start(ms(start)));
+            linger.arrived(Ack::Unhurried);
+            linger.round_over(ms(start));
+            assert_eq!(linger.may_start(ms(start + 1)), load == CpuLoad::Light);
+        }
     }
 
     #[test]
