@@ -4,7 +4,6 @@ mod removal;
 
 use std::{
     collections::HashMap,
-    hash::Hasher,
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering},
@@ -529,11 +528,7 @@ impl LogInner {
     }
 
     fn shard_of(&self, id: PartitionId) -> Option<&Inbox> {
-        let mut hasher = XxHash3_64::new();
-        hasher.write(id.topic.0.as_bytes());
-        hasher.write(&id.index.0.to_le_bytes());
-        let shard = hasher.finish() % self.shards.len() as u64;
-        self.shards.get(shard as usize)
+        self.shards.get(shard_number(id, self.shards.len()))
     }
 
     fn recover_options(
@@ -590,8 +585,47 @@ impl std::fmt::Debug for Log {
     }
 }
 
+/// Returns the shard of a partition. A topic's partitions get consecutive shards, so that they use as
+/// many as possible.
+///
+/// The result must not change while the log runs, because replay needs all entries of a partition in
+/// one journal. A start replays and empties all journals first, so it may differ from the last run's.
+fn shard_number(id: PartitionId, shards: usize) -> usize {
+    let first = XxHash3_64::oneshot(id.topic.0.as_bytes()) % shards as u64;
+    (first as usize + id.index.0.unsigned_abs() as usize) % shards
+}
+
 // === start and stop ===
 
 pub(crate) fn expiry_ms(options: &LogOptions) -> i64 {
     i64::try_from(options.producer_expiry.as_millis()).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use mainstem_record::{PartitionIndex, TopicId};
+    use uuid::Uuid;
+
+    use super::*;
+
+    fn shard_among_16(topic: u128, index: i32) -> usize {
+        let id = PartitionId {
+            topic: TopicId(Uuid::from_u128(topic)),
+            index: PartitionIndex(index),
+        };
+        shard_number(id, 16)
+    }
+
+    #[test]
+    fn the_partitions_of_a_topic_and_the_first_ones_of_many_topics_use_all_shards() {
+        for topic in 1..20 {
+            let shards: BTreeSet<_> = (0..16).map(|index| shard_among_16(topic, index)).collect();
+            assert_eq!(shards.len(), 16);
+        }
+
+        let shards: BTreeSet<_> = (1..200).map(|topic| shard_among_16(topic, 0)).collect();
+        assert_eq!(shards.len(), 16);
+    }
 }

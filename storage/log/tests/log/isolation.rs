@@ -12,7 +12,7 @@ use mainstem_log::{Flush, Log, LogError, LogOptions, Partition};
 use mainstem_record::{PartitionId, TopicId};
 use parking_lot::{Condvar, Mutex};
 use uuid::Uuid;
-use xxhash_rust::xxh3::Xxh3Default;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::clock::SharedClock;
 use crate::support::{append, batch, options, partition_id, segment_spec, spec, values};
@@ -176,10 +176,8 @@ impl File for GateFile {
 
 /// As the log spreads partitions over shards.
 fn shard_of(id: PartitionId) -> usize {
-    let mut hasher = Xxh3Default::new();
-    hasher.update(id.topic.0.as_bytes());
-    hasher.update(&id.index.0.to_le_bytes());
-    (hasher.digest() % SHARDS as u64) as usize
+    let first = xxh3_64(id.topic.0.as_bytes()) % SHARDS as u64;
+    (first as usize + id.index.0 as usize) % SHARDS
 }
 
 async fn put(partition: &Partition, value: &str) {
@@ -279,7 +277,8 @@ fn shard_syncs_its_journal_itself_for_one_waiter_after_the_other_and_for_nobody_
         let (log, _events) = Log::start(env, options(), &registry).await.unwrap();
         let durable = log.open_partition(spec(Flush::Always)).await.unwrap();
         let mut written = spec(Flush::Os);
-        written.id = partition_id(9);
+        // With two shards, every second partition shares one.
+        written.id = partition_id(8);
         written.segments[0].id = segment_spec(900, 0).id;
         let written = log.open_partition(written).await.unwrap();
         // Until there is a journal, and a round of it has been seen.
