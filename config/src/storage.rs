@@ -24,7 +24,8 @@ section! {
         "mainstem.io.shards" => shards: usize = 0, Int, ints(0, 1024);
         /// Bytes of recent record batches cached in memory across all partitions, so that consumers
         /// at the log end do not read files.
-        /// Beyond a quarter of it, a write evicts the batches that are older than 5 seconds.
+        /// A busy I/O shard may use the part of idle ones. Beyond a quarter of its own part, a write
+        /// evicts the batches that are older than 5 seconds.
         "mainstem.tail.cache.bytes" => tail_cache_bytes: usize = 134_217_728, Long, long_from(0);
         /// The maximum bytes of appends queued in one I/O shard before producers get backpressure.
         "mainstem.shard.inflight.bytes" => shard_inflight_bytes_max: usize = 67_108_864, Long,

@@ -90,6 +90,12 @@ impl CacheLease {
         part.max(self.bytes_min).min(self.bytes_max)
     }
 
+    /// Returns the limit without regard to what the other caches hold.
+    pub(crate) fn part(&self) -> usize {
+        let part = self.lease.share().bytes_max() / self.divisor;
+        part.max(self.bytes_min).min(self.bytes_max)
+    }
+
     /// Charges the budget for the `bytes` that the cache holds.
     pub fn set(&mut self, bytes: usize) {
         self.lease.set(bytes);

@@ -12,7 +12,7 @@ pub struct LogOptions {
     pub dir: PathBuf,
     /// The number of I/O shards over which partitions are spread. At least 1.
     pub shards: usize,
-    /// The node-wide memory for recent batches, split evenly over the shards.
+    /// The node-wide memory for recent batches. A busy shard may use the part of idle ones.
     pub tail_cache_bytes: usize,
     /// The most bytes of appends that may wait in one shard.
     pub shard_inflight_bytes_max: usize,

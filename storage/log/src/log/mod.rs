@@ -38,7 +38,10 @@ use crate::{
         RecoverOptions, Recovered, checkpoint::Checkpoint, directory, progress::Progress, recover,
         salvage,
     },
-    segment::{file_pool::Pool, labels::Labels, open_files::Files, tail_cache::ShardCache},
+    segment::{
+        file_pool::Pool, labels::Labels, open_files::Files, tail_cache::ShardCache,
+        tail_share::TailPool,
+    },
     select::Selector,
     shard::{
         Shard, ShardCore,
@@ -174,10 +177,17 @@ impl Log {
         let scrub = Arc::new(scrub);
         let mut shards = Vec::with_capacity(options.shards);
         let mut tail_caches = Vec::with_capacity(options.shards);
+        let tail_pool = TailPool::default();
         for shard in 0..options.shards {
             let (health, reports) = Health::new(shard);
             let (inbox, messages) = Inbox::new(env, options, health.clone());
-            let core = ShardCore::new(&tools, health, events.clone(), checkpoint.clone());
+            let core = ShardCore::new(
+                &tools,
+                health,
+                events.clone(),
+                checkpoint.clone(),
+                tail_pool.clone(),
+            );
             tail_caches.push(core.cache.clone());
             let run = Shard::new(core, messages, reports, inbox.hw_updates().clone()).run();
             env.tasks
@@ -252,7 +262,7 @@ impl Log {
         self.inner.selector.expire();
         tools.files.trim();
         for cache in &self.inner.tail_caches {
-            cache.lock().trim(&tools.metrics);
+            cache.lock().trim(tools.env.now(), &tools.metrics);
         }
     }
 

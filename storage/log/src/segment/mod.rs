@@ -11,6 +11,7 @@ pub(crate) mod open_files;
 pub(crate) mod read_ahead;
 pub(crate) mod scan;
 pub(crate) mod tail_cache;
+pub(crate) mod tail_share;
 
 use std::{
     io,

@@ -5,8 +5,8 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use bytes::{Bytes, BytesMut};
 use mainstem_record::Offset;
 
+use super::tail_share::{TailLimits, TailShare};
 use crate::{
-    cache_lease::CacheLease,
     metrics::Metrics,
     partition::{
         read::{Chunk, Read},
@@ -20,10 +20,9 @@ const ENTRY_BYTES: usize = 128;
 /// The most batches that one read returns, since the shard waits for the cache lock during a read.
 const READ_BATCHES_MAX: usize = 4096;
 
-/// The age beyond which batches are evicted once the cache exceeds a quarter of the limit. Readers
+/// The age beyond which an append evicts batches once the shard's cache exceeds its reserve. Readers
 /// at the log end have already read older batches, so a modest load does not fill the whole limit.
 const RECENT: Duration = Duration::from_secs(5);
-const LASTING_PART: usize = 4;
 
 /// The most runs that the removal of a partition visits, on average.
 const RUNS_PER_REMOVAL: usize = 64;
@@ -46,7 +45,7 @@ struct Cached {
 
 /// The eviction queue of all batches that a shard has cached.
 pub(crate) struct ShardCache {
-    lease: CacheLease,
+    share: TailShare,
     bytes: usize,
     queue: VecDeque<Run>,
     /// The partitions that were removed since the queue was last searched for their runs.
@@ -138,9 +137,9 @@ impl TailCache {
 // === impl ShardCache ===
 
 impl ShardCache {
-    pub(crate) fn new(lease: CacheLease) -> Self {
+    pub(crate) fn new(share: TailShare) -> Self {
         Self {
-            lease,
+            share,
             bytes: 0,
             queue: VecDeque::new(),
             removals: 0,
@@ -156,9 +155,9 @@ impl ShardCache {
         now: Duration,
         metrics: &Metrics,
     ) {
-        let bytes_max = self.lease.limit();
-        if bytes_max == 0 {
-            return self.trim(metrics);
+        let limits = self.share.limits();
+        if limits.max == 0 {
+            return self.trim(now, metrics);
         }
         let mut run = Run {
             shared: shared.clone(),
@@ -176,21 +175,28 @@ impl ShardCache {
         self.bytes += run.bytes;
         metrics.cache_bytes.add(run.bytes as i64);
         self.queue.push_back(run);
-        let is_old = |run: &Run| now.saturating_sub(run.cached_at) > RECENT;
-        self.evict_while(metrics, |bytes, oldest| {
-            bytes > bytes_max || (bytes > bytes_max / LASTING_PART && is_old(oldest))
-        });
+        self.evict(limits, limits.reserved, now, metrics);
     }
 
-    /// Evicts the batches for which the node's memory has no room any more.
-    pub(crate) fn trim(&mut self, metrics: &Metrics) {
-        let bytes_max = self.lease.limit();
-        self.evict_while(metrics, |bytes, _| bytes > bytes_max);
+    /// Evicts the batches for which the node's memory has no room any more, and the old ones that
+    /// take the room of other shards.
+    pub(crate) fn trim(&mut self, now: Duration, metrics: &Metrics) {
+        let limits = self.share.limits();
+        self.evict(limits, limits.even, now, metrics);
         self.queue.shrink_to(2 * self.queue.len());
     }
 
-    /// Evicts the oldest run for as long as `is_surplus` holds for the cache's size and that run.
-    fn evict_while(&mut self, metrics: &Metrics, is_surplus: impl Fn(usize, &Run) -> bool) {
+    /// Evicts the oldest runs down to the limit, and those that are not recent down to `lasting_bytes`.
+    fn evict(
+        &mut self,
+        limits: TailLimits,
+        lasting_bytes: usize,
+        now: Duration,
+        metrics: &Metrics,
+    ) {
+        let is_surplus = |bytes, run: &Run| {
+            bytes > limits.max || (bytes > lasting_bytes && now > run.cached_at + RECENT)
+        };
         let before = self.bytes;
         while (self.queue.front()).is_some_and(|oldest| is_surplus(self.bytes, oldest))
             && let Some(oldest) = self.queue.pop_front()
@@ -198,7 +204,7 @@ impl ShardCache {
             self.bytes -= oldest.bytes;
             oldest.shared.cache.lock().pop(oldest.end);
         }
-        self.lease.set(self.bytes);
+        self.share.set(self.bytes, limits);
         metrics.cache_bytes.sub((before - self.bytes) as i64);
     }
 
@@ -215,7 +221,7 @@ impl ShardCache {
         self.queue
             .retain(|run| run.shared.status() != Status::Removed);
         self.bytes = self.queue.iter().map(|run| run.bytes).sum();
-        self.lease.set(self.bytes);
+        self.share.set(self.bytes, self.share.limits());
         metrics.cache_bytes.sub((before - self.bytes) as i64);
     }
 }

@@ -41,7 +41,12 @@ use crate::{
         checkpoint::{Checkpoint, SyncedPoint},
         points::{PointDraft, RecoveryPoints},
     },
-    segment::{active::Active, open_files::Files, tail_cache::ShardCache},
+    segment::{
+        active::Active,
+        open_files::Files,
+        tail_cache::ShardCache,
+        tail_share::{TailPool, TailShare},
+    },
     shard::{
         acks::Acks,
         inbox::{Control, FailureReports, Health, HighWatermarkUpdates, Message},
@@ -139,6 +144,7 @@ impl ShardCore {
         health: Arc<Health>,
         events: mpsc::Sender<LogEvent>,
         checkpoint: Arc<Checkpoint>,
+        tail_pool: TailPool,
     ) -> Self {
         let Tools {
             env,
@@ -151,7 +157,8 @@ impl ShardCore {
         } = tools.clone();
         let space = SpaceGuard::new(alarm);
         let lease = CacheLease::new(env.memory(), CacheKind::Tail, options.tail_cache_bytes);
-        let cache = Arc::new(Mutex::new(ShardCache::new(lease.one_of(options.shards))));
+        let share = TailShare::new(lease, options.shards, tail_pool);
+        let cache = Arc::new(Mutex::new(ShardCache::new(share)));
         let kept_bytes_max = (env.memory().bytes_max() / KEPT_PART / options.shards)
             .clamp(ENTRY_PAYLOAD_BYTES_MAX, KEPT_BYTES_MAX);
         let points = RecoveryPoints::new(&options);

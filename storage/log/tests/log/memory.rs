@@ -13,6 +13,39 @@ use crate::{
 const BUDGET_BYTES: usize = 1 << 20;
 
 #[test]
+fn busy_shard_uses_the_tail_cache_of_idle_ones_until_its_batches_are_old() {
+    run(async {
+        let (clock, memory) = (SharedClock::default(), Memory::new(1 << 30));
+        let mut env = inline_env(Arc::new(MemFs::new())).with_memory(memory.clone());
+        env.clock = Arc::new(clock.clone());
+        let tail_cache_bytes = 1 << 20;
+        let options = LogOptions {
+            shards: 16,
+            tail_cache_bytes,
+            scrub_bytes_per_second: 1 << 20,
+            ..options()
+        };
+        let registry = prometheus::Registry::new();
+        let (log, _events) = Log::start(env, options, &registry).await.unwrap();
+        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let caches = memory.share(MemoryKind::Cache);
+
+        let value = "v".repeat(10_000);
+        for _ in 0..200 {
+            let ticket = partition.append(append(batch(&[&value]))).await.unwrap();
+            ticket.await.unwrap();
+        }
+        assert!((tail_cache_bytes / 2..tail_cache_bytes).contains(&caches.used()));
+
+        clock.advance(10_000);
+        for _ in 0..100 {
+            tokio::task::yield_now().await;
+        }
+        assert!((1..=tail_cache_bytes / 16).contains(&caches.used()));
+    });
+}
+
+#[test]
 fn tail_cache_keeps_to_the_budget_and_shrinks_without_an_append() {
     run(async {
         let (clock, memory) = (SharedClock::default(), Memory::new(BUDGET_BYTES));
