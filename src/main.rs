@@ -100,10 +100,11 @@ fn run_process(
 }
 
 fn run_node(
-    config: Config,
+    mut config: Config,
     count: NonZeroUsize,
     run: impl AsyncFnOnce(Env, Config, Signals) -> Result<(), ServeError>,
 ) -> std::io::Result<ExitCode> {
+    config.fit_to_workers(count.get());
     let workers = match config.scheduler {
         SchedulerKind::Mainstem => {
             Workers::Scheduler(Scheduler::start(SchedulerOptions::new(count))?)

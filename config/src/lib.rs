@@ -27,6 +27,7 @@ mod backup;
 mod check;
 mod cluster;
 mod compared;
+mod cores;
 mod disk;
 mod env;
 mod error;

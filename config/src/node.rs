@@ -91,7 +91,8 @@ section! {
         /// Milliseconds that a stopping node has to move its MQTT clients to other nodes, and to let
         /// connections finish their requests.
         "mainstem.drain.ms" => drain_ms: u64 = 10_000, Long, ints(0, 3_600_000);
-        /// The scheduler of the node's tasks: Mainstem's own, or tokio's work-stealing one.
+        /// The scheduler of the node's tasks: Mainstem's own, or tokio's work-stealing one. Unless
+        /// the key is set, a node with more than 4 cores takes tokio's.
         "mainstem.scheduler" => scheduler: SchedulerKind = SchedulerKind::Mainstem, String,
             Allowed::OneOf(&["mainstem", "tokio"]);
         /// The bytes of memory for everything that grows with traffic, such as queues, buffers and

@@ -1,6 +1,6 @@
 //! `mainstem.scheduler`. `make test-long` runs all end-to-end tests with both values.
 
-use mainstem_tests::{Node, mqtt::Connection, until};
+use mainstem_tests::{Node, NodeOptions, mqtt::Connection, until};
 
 const PUBLISH: u8 = 3;
 
@@ -10,6 +10,23 @@ fn has_thread(node: &Node, prefix: &str) -> bool {
         std::fs::read_to_string(thread.path().join("comm"))
             .is_ok_and(|name| name.starts_with(prefix))
     })
+}
+
+#[test]
+fn the_default_scheduler_follows_the_number_of_workers() {
+    for (workers, thread) in [(4, "worker-"), (5, "tokio-worker")] {
+        let count = format!("TOKIO_WORKER_THREADS={workers}");
+        let runner = ["env", "-u", "MAINSTEM_SCHEDULER", &count];
+        let mut node = Node::start_with(NodeOptions {
+            runner: runner.map(str::to_owned).into(),
+            ..NodeOptions::default()
+        });
+
+        until(std::time::Duration::from_secs(30), thread, || {
+            has_thread(&node, thread).then_some(())
+        });
+        node.stop();
+    }
 }
 
 #[test]
