@@ -59,11 +59,23 @@ impl MemoryLease {
     /// Returns the bytes by which the lease may grow now. A lease grows only as long as it leaves
     /// as much free as it holds, and not at all while a request waits. So of a busy share, each of
     /// `n` heavy holders gets one part in `n + 1`, and one part stays free for light ones.
+    #[inline]
     pub fn room(&self) -> usize {
         if self.share.has_waiters() {
             return 0;
         }
-        self.share.free().saturating_sub(self.bytes()) / 2
+        self.room_in(self.share.free())
+    }
+
+    /// Like [`room`](Self::room), but zero while the share [is pressed](MemoryShare::is_pressed).
+    #[inline]
+    pub fn room_unless_pressed(&self) -> usize {
+        let free = self.share.free_unless_pressed();
+        free.map_or(0, |free| self.room_in(free))
+    }
+
+    fn room_in(&self, free: usize) -> usize {
+        free.saturating_sub(self.bytes()) / 2
     }
 
     /// Grows the lease by `bytes` if that needs no wait. An empty lease may take whatever is free,
@@ -79,20 +91,25 @@ impl MemoryLease {
 
     /// Makes the lease hold exactly `bytes`. It grows also beyond the share, so this suits only
     /// memory that exists already, and whose growth the caller bounds by [`room`](Self::room).
+    #[inline]
     pub fn set(&mut self, bytes: usize) {
-        let (held, account) = (self.bytes(), self.share.account());
+        let held = self.bytes();
         if bytes > held {
-            account.used.fetch_add(bytes - held, SeqCst);
+            self.share.account().used.fetch_add(bytes - held, SeqCst);
             self.within += bytes - held;
         } else if bytes < held {
-            let (within, overdrawn) = self.remove(held - bytes);
-            let account = self.share.account();
-            account.used.fetch_sub(within, SeqCst);
-            if overdrawn > 0 {
-                account.overdrawn.fetch_sub(overdrawn, SeqCst);
-            }
-            self.share.serve();
+            self.give_back(held - bytes);
         }
+    }
+
+    fn give_back(&mut self, bytes: usize) {
+        let (within, overdrawn) = self.remove(bytes);
+        let account = self.share.account();
+        account.used.fetch_sub(within, SeqCst);
+        if overdrawn > 0 {
+            account.overdrawn.fetch_sub(overdrawn, SeqCst);
+        }
+        self.share.serve();
     }
 
     /// Adds the bytes of another lease of the same share.

@@ -75,6 +75,8 @@ struct Accounts {
 #[derive(Default)]
 #[repr(align(64))]
 struct Account {
+    /// The bytes that are reserved for the kind.
+    reserved: usize,
     used: AtomicUsize,
     /// The bytes of the one request that may exceed the share. So a request of any size is served,
     /// whatever the others hold. These bytes are not part of `used`.
@@ -150,7 +152,10 @@ impl MemoryKind {
 impl Memory {
     /// Creates a budget of `bytes_max`.
     pub fn new(bytes_max: usize) -> Self {
-        let kinds = Default::default();
+        let kinds = MemoryKind::ALL.map(|kind| Account {
+            reserved: bytes_max / PARTS * kind.parts(),
+            ..Account::default()
+        });
         Self(Arc::new(Accounts { bytes_max, kinds }))
     }
 
@@ -192,14 +197,14 @@ impl Account {
 
 impl MemoryShare {
     /// The size of the share. That of the caches shrinks as the other kinds grow.
+    #[inline]
     pub fn bytes_max(&self) -> usize {
-        let total = self.memory.bytes_max();
-        let reserved = total / PARTS * self.kind.parts();
-        if self.kind != MemoryKind::Cache {
-            return reserved;
+        let reserved = self.account().reserved;
+        if self.kind == MemoryKind::Cache {
+            self.left_by_other_kinds().max(reserved)
+        } else {
+            reserved
         }
-        let others = self.memory.used().saturating_sub(self.used());
-        total.saturating_sub(others).max(reserved)
     }
 
     /// The bytes that are held. One request can take this figure beyond [`Self::bytes_max`].
@@ -208,6 +213,7 @@ impl MemoryShare {
     }
 
     /// The bytes of the share that nobody holds.
+    #[inline]
     pub fn free(&self) -> usize {
         let used = self.account().used.load(SeqCst);
         self.bytes_max().saturating_sub(used)
@@ -219,8 +225,9 @@ impl MemoryShare {
     }
 
     /// Whether a request waits for the share, or less than an eighth of the share is free.
+    #[inline]
     pub fn is_pressed(&self) -> bool {
-        self.has_waiters() || self.free() < self.bytes_max() / 8
+        self.free_unless_pressed().is_none()
     }
 
     /// Returns a lease that holds nothing yet.
@@ -256,10 +263,24 @@ impl MemoryShare {
         MemoryWait::queued(self.clone(), granted)
     }
 
+    #[inline]
     fn account(&self) -> &Account {
         &self.memory.0.kinds[self.kind as usize]
     }
 
+    #[inline]
+    fn free_unless_pressed(&self) -> Option<usize> {
+        let bytes_max = self.bytes_max();
+        let free = bytes_max.saturating_sub(self.account().used.load(SeqCst));
+        (!self.has_waiters() && free >= bytes_max / 8).then_some(free)
+    }
+
+    fn left_by_other_kinds(&self) -> usize {
+        let others = self.memory.used().saturating_sub(self.used());
+        self.memory.bytes_max().saturating_sub(others)
+    }
+
+    #[inline]
     fn has_waiters(&self) -> bool {
         let mut lanes = self.account().waiting.iter();
         lanes.any(|waiting| waiting.load(SeqCst) > 0)

@@ -41,7 +41,7 @@ const EARNEST_BYTES: usize = 32 << 10;
 /// connection's unanswered publishes.
 pub(crate) struct InputBudget {
     lease: MemoryLease,
-    /// The bytes that the connection may hold, as of the last charge.
+    /// The bytes that the connection may hold, as of the last [`Self::update_limit`].
     limit: usize,
     wait: Option<Box<MemoryWait>>,
     turn: Option<Box<Turn>>,
@@ -77,18 +77,17 @@ impl InputBudget {
         }
     }
 
-    /// Charges a buffer of `capacity` and the publishes, and finds out how much more may be held.
+    /// Charges a buffer of `capacity` and the publishes.
     pub(crate) fn charge(&mut self, capacity: usize, publishes: usize) {
         let granted = self.turn.as_ref().map_or(0, |turn| turn.lease_bytes);
         let used = buffer_charge(capacity) + publishes;
         self.lease.set(used.max(granted));
         self.is_heavy |= publishes >= LIGHT_BYTES;
-        let room = if self.is_pressed() {
-            0
-        } else {
-            self.lease.room()
-        };
-        self.limit = self.lease.bytes() + room;
+    }
+
+    /// Finds out how much more may be held. Call this after a charge, before taking more input.
+    pub(crate) fn update_limit(&mut self) {
+        self.limit = self.lease.bytes() + self.lease.room_unless_pressed();
     }
 
     /// Whether another PUBLISH may be decoded. If not, the answer to an earlier one makes room.
@@ -143,6 +142,7 @@ impl InputBudget {
         is_urgent: bool,
     ) -> Option<usize> {
         self.charge(input.capacity(), publishes);
+        self.update_limit();
         if input.capacity() > input.len() {
             return Some(input.capacity() - input.len());
         }

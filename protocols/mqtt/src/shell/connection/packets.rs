@@ -67,6 +67,7 @@ impl Shell<'_> {
         let mut progress = false;
         let mut tallies = [Rate::MqttMessages, Rate::ProducedBytes].map(Tally::new);
         self.charge_input();
+        self.budget.update_limit();
         let buffered = self.input.len();
         let unanswered = self.inbound.bytes();
         loop {
