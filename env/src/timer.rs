@@ -20,6 +20,8 @@ pub struct Timer {
 struct RunningSleep {
     fires_at: Duration,
     sleep: BoxFuture<'static, ()>,
+    /// False if the last poll found the task's budget used up, and so may not have left its waker.
+    has_waker: bool,
 }
 
 // === impl Timer ===
@@ -56,6 +58,15 @@ impl Timer {
         self.running.is_some()
     }
 
+    /// Whether the task that last polled the timer will be woken after `now` and by `deadline`. That
+    /// task need not poll the timer now.
+    #[inline]
+    pub fn will_wake(&self, now: Duration, deadline: Duration) -> bool {
+        self.running.as_ref().is_some_and(|running| {
+            running.has_waker && now < running.fires_at && running.fires_at <= deadline
+        })
+    }
+
     /// Returns `Ready` when the monotonic clock has reached `deadline`.
     pub fn poll_until(
         &mut self,
@@ -68,7 +79,9 @@ impl Timer {
             let running = self.running.get_or_insert_with(|| RunningSleep {
                 fires_at: deadline,
                 sleep: env.sleep(deadline.saturating_sub(env.now())),
+                has_waker: false,
             });
+            running.has_waker = tokio::task::coop::has_budget_remaining();
             ready!(running.sleep.as_mut().poll(context));
             let is_due = running.fires_at == deadline;
             self.running = None;
@@ -119,6 +132,26 @@ mod tests {
                 }
             }))
         }
+    }
+
+    #[tokio::test]
+    async fn a_timer_needs_no_poll_only_while_it_has_the_waker_and_fires_in_time() {
+        let (env, hour) = (Env::real(), Duration::from_secs(3600));
+        let mut context = Context::from_waker(Waker::noop());
+        let mut timer = Timer::default();
+        assert!(!timer.will_wake(Duration::ZERO, hour));
+
+        while tokio::task::coop::has_budget_remaining() {
+            tokio::task::coop::consume_budget().await;
+        }
+        assert!(timer.poll_until(&env, hour, &mut context).is_pending());
+        assert!(!timer.will_wake(Duration::ZERO, hour));
+
+        tokio::task::yield_now().await;
+        assert!(timer.poll_until(&env, hour, &mut context).is_pending());
+        assert!(timer.will_wake(Duration::ZERO, 2 * hour));
+        assert!(!timer.will_wake(Duration::ZERO, hour / 2));
+        assert!(!timer.will_wake(hour, 2 * hour));
     }
 
     #[test]

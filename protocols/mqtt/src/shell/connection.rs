@@ -287,9 +287,9 @@ impl<'s> Shell<'s> {
                 is_over = true;
             }
             let mut has_work = !self.outbound.is_idle() && self.poll_outbound(task);
-            has_work |= self.poll_output(task);
+            has_work |= !self.output.is_idle() && self.poll_output(task);
             has_work |= self.poll_stream(task);
-            has_work |= self.throttle.poll(&self.context.env, task);
+            has_work |= self.throttle.has_pauses() && self.throttle.poll(&self.context.env, task);
             has_work = has_work || self.can_take_input();
             is_over = is_over || is_outdated(wanted, self.wanted());
             if is_over || !has_work {
@@ -443,7 +443,7 @@ impl<'s> Shell<'s> {
 
     /// Writes the output. Returns true only if the write has unblocked other work.
     fn poll_output(&mut self, task: &mut TaskContext<'_>) -> bool {
-        if self.output.is_idle() || self.end.is_some() {
+        if self.end.is_some() {
             return false;
         }
         if self.deadlines.has_write_failed() {

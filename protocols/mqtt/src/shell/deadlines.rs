@@ -245,16 +245,18 @@ impl Deadlines {
                 )
             }
         });
-        [
-            keep_alive.map(|at| (at, PassedDeadline::KeepAlive)),
-            stall,
-            self.more_by.map(|at| (at, PassedDeadline::Dribble)),
-            self.answer_by.map(|at| (at, PassedDeadline::Unanswered)),
-            self.drain_until.map(|at| (at, PassedDeadline::Drain)),
-        ]
-        .into_iter()
-        .flatten()
-        .min_by_key(|(at, _)| *at)
+
+        let mut earliest = keep_alive.map(|at| (at, PassedDeadline::KeepAlive));
+        let mut consider = |deadline: Option<(Duration, PassedDeadline)>| {
+            if deadline.is_some_and(|(at, _)| earliest.is_none_or(|(first, _)| at < first)) {
+                earliest = deadline;
+            }
+        };
+        consider(stall);
+        consider(self.more_by.map(|at| (at, PassedDeadline::Dribble)));
+        consider(self.answer_by.map(|at| (at, PassedDeadline::Unanswered)));
+        consider(self.drain_until.map(|at| (at, PassedDeadline::Drain)));
+        earliest
     }
 
     /// Returns a deadline that has passed. Otherwise the task is woken at the next deadline.
@@ -267,7 +269,9 @@ impl Deadlines {
             if self.now >= at {
                 return Some(passed);
             }
-            if self.timer.poll_until(env, at, task).is_pending() {
+            if self.timer.will_wake(self.now, at)
+                || self.timer.poll_until(env, at, task).is_pending()
+            {
                 return None;
             }
             self.now = env.now();

@@ -82,6 +82,11 @@ impl Throttle {
         throttle
     }
 
+    /// Whether [`Self::poll`] has anything to wait for.
+    pub(crate) fn has_pauses(&self) -> bool {
+        self.pauses.is_some()
+    }
+
     /// Whether the next PUBLISH of the client must wait.
     pub(crate) fn is_reading_paused(&self) -> bool {
         let pauses = self.pauses.as_ref();

@@ -30,6 +30,10 @@ impl Shell<'_> {
     }
 
     fn may_decode(&self) -> bool {
+        if self.input.len() == 0 {
+            return self.may_answer();
+        }
+
         let has_window = self.machine.wants_publish() && self.inbound.has_room();
         self.may_answer()
             && (has_window || !self.input.starts_with_acknowledged_publish())
