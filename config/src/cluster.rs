@@ -133,8 +133,8 @@ section! {
         /// takes effect. Replicas that restarted after a crash wait as long for the other ones.
         "unclean.recovery.timeout.ms" => unclean_recovery_timeout_ms: u64 = 300_000, Long,
             ints(0, 86_400_000);
-        /// Whether the controller sidelines a node that half works. The metadata leader's value
-        /// applies.
+        /// Whether the controller sidelines a node with a partial failure. The metadata leader's
+        /// value applies.
         "mainstem.sideline.enable" => sidelines_nodes: bool = true, Boolean, BOOLEAN;
         /// The highest feature level that the cluster may rise to. While it holds at the level of
         /// an older release, such as 5 for 0.5.0, that release can run again on the same data. Set

@@ -111,7 +111,7 @@ impl Metrics {
                 "Segment fsyncs done to free journal space"
             )?,
             durable_seconds: metric!(registry, Histogram "mainstem_log_append_durable_seconds",
-                "Time from dequeuing an append until it is synced to disk",
+                "Time from dequeuing an append until it is synced, or committed by its replicas",
                 buckets = SECONDS
             )?,
             cache_bytes: metric!(registry, IntGauge "mainstem_log_tail_cache_bytes",
