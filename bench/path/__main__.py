@@ -23,7 +23,7 @@ def run(context: Context, options: Namespace) -> None:
     for name in options.load or LOADS:
         load = LOADS[name]
         with ExitStack() as stack:
-            nodes = Nodes(context, stack, load.is_cluster, load.is_secured)
+            nodes = Nodes(context, stack, load.is_cluster, load.is_secured, load.settings)
             clients = Connects(load, nodes) if load.reconnects else Messages(load, name, nodes, stack)
             for _ in range(WARM_UP_STEPS):
                 nodes.program.step_clocks()

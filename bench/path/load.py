@@ -26,6 +26,8 @@ class Load:
     partitions: int = 1
     # The devices connect and disconnect instead of publishing.
     reconnects: bool = False
+    # Further flags of the nodes.
+    settings: tuple[str, ...] = ()
 
     @property
     def operations(self) -> int:
@@ -38,7 +40,10 @@ LOADS = {
     "qos0": Load("QoS 0, one to one", qos=0, has_subscriber=True),
     "device": Load("QoS 1, no subscriber"),
     "devices": Load("30 devices at once, no subscriber", devices=30),
-    "burst": Load("QoS 1, one to one, 32 in a write", burst=32, has_subscriber=True),
+    # This subscriber acknowledges only a whole burst, which is larger than the window that a connection begins with.
+    "burst": Load(
+        "QoS 1, one to one, 32 in a write", burst=32, has_subscriber=True, settings=("--set=mqtt.max.inflight=1024",)
+    ),
     "tls": Load("30 devices with TLS, logins and ACLs", devices=30, is_secured=True),
     "cluster": Load("30 devices on three nodes", devices=30, is_cluster=True),
     "partitions": Load("30 devices on three nodes, 12 partitions", devices=30, is_cluster=True, partitions=12),

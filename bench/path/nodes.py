@@ -37,21 +37,23 @@ class SteppingClient(Client):
 class Nodes:
     """A cluster, a secured node or a plain node, which runs until `stack` closes. Devices take the nodes in turn."""
 
-    def __init__(self, context: Context, stack: ExitStack, is_cluster: bool, is_secured: bool) -> None:
+    def __init__(
+        self, context: Context, stack: ExitStack, is_cluster: bool, is_secured: bool, extra: tuple[str, ...] = ()
+    ) -> None:
         home = directory(context)
         self.program = CountedProgram(binary_of("BROKER_BINARY"), home)
         self.logins: dict[str, Login] = {}
         self.tls: ssl.SSLContext | None = None
         server: Any
         if is_cluster:
-            server = MainstemCluster(home, str(self.program.path), CLUSTER_SETTINGS)
+            server = MainstemCluster(home, str(self.program.path), CLUSTER_SETTINGS + extra)
         elif is_secured:
             server = Node(context, home.name, is_secured=True)
             server.binary = str(self.program.path)
-            server.arguments += SETTINGS
+            server.arguments += SETTINGS + extra
             self.tls = ssl.create_default_context(cafile=server.home / "ca.pem")
         else:
-            server = Mainstem(home, str(self.program.path), SETTINGS)
+            server = Mainstem(home, str(self.program.path), SETTINGS + extra)
         self.running = list(server.nodes.values()) if is_cluster else [server]
         for node in self.running:
             stack.callback(node.stop, signal.SIGKILL)
