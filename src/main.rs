@@ -19,14 +19,10 @@ use mainstem_metadata::StoreKind;
 use mainstem_process::{
     BLOCKED_THREADS_WAIT_MAX, commit, data_dir, escape, logging, settings,
     watchdog::{self, Limits},
+    workers::{WORKERS_MAX, WORKERS_VARIABLE, workers},
 };
 
 use crate::serve::{ServeError, Signals};
-
-/// Tokio's variable for the number of workers that run at once.
-const WORKERS_VARIABLE: &str = "TOKIO_WORKER_THREADS";
-/// The maximum number of workers, equal to the maximum number of I/O shards.
-const WORKERS_MAX: usize = 1024;
 
 fn main() -> ExitCode {
     exit_on_panic();
@@ -126,16 +122,6 @@ fn run_node(
         eprintln!("mainstem: {}", escape::line(&error.to_string()));
     }
     Ok(ExitCode::FAILURE)
-}
-
-/// Returns the number of workers: one per core, unless `WORKERS_VARIABLE` is set. Returns `None` if
-/// the variable is invalid.
-fn workers() -> Option<NonZeroUsize> {
-    let Some(text) = std::env::var_os(WORKERS_VARIABLE) else {
-        return Some(std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN));
-    };
-    let count: NonZeroUsize = text.to_str()?.parse().ok()?;
-    (count.get() <= WORKERS_MAX).then_some(count)
 }
 
 /// Makes a command that panics, as on a closed pipe, exit with Rust's usual code and without a core

@@ -189,7 +189,7 @@ pub(crate) async fn start(
     if let Some(files) = metrics::files_left(deps.open_files_max) {
         listeners.limit_files(files);
     }
-    if let Some(workers) = crate::workers() {
+    if let Some(workers) = mainstem_process::workers::workers() {
         listeners.set_workers(workers);
     }
     let device_files = listeners.device_files().cloned();

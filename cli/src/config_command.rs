@@ -14,6 +14,7 @@ use mainstem_env::Env;
 use mainstem_process::{
     escape, logging,
     settings::{INVALID, load, report},
+    workers::workers,
 };
 use serde_json::{Map, json};
 
@@ -109,6 +110,10 @@ fn show(arguments: &ShowArguments) -> Option<String> {
     let loaded = load(file.as_deref(), arguments.serve.sources());
     let mut config = report(&loaded)?.clone();
     config.cluster.listen = config.cluster.listen_address();
+    if let Some(count) = workers() {
+        config.fit_to_workers(count.get());
+    }
+
     let mut keys: Vec<&BrokerKey> = broker_keys().iter().collect();
     keys.sort_by_key(|key| key.name);
     let mut text = String::new();

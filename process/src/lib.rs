@@ -15,6 +15,7 @@ pub mod metrics;
 pub mod settings;
 pub mod slow_syncs;
 pub mod watchdog;
+pub mod workers;
 
 use std::time::Duration;
 

@@ -271,7 +271,10 @@ mod tests {
         let read = decode(earlier.as_bytes()).expect("format 1");
         assert_eq!(read, Image::default());
         assert!(decode(&bytes[..bytes.len() - 1]).is_err());
-        let error = decode(br#"{"format":9,"what":"ever"}"#).expect_err("format 9");
-        assert!(matches!(error, StoreError::SnapshotFormat { found: 9, .. }));
+        let error = decode(br#"{"format":99,"what":"ever"}"#).expect_err("format 99");
+        assert!(matches!(
+            error,
+            StoreError::SnapshotFormat { found: 99, .. }
+        ));
     }
 }

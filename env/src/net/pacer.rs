@@ -5,7 +5,7 @@
 //! each packet wakes the pacer at once. Under load no thread waits on that queue, and the pacer
 //! empties the queue once in each period.
 //!
-//! A pacer that [follows the load](Pacer::follow_load) takes sockets and runs passes only while the
+//! A pacer that [follows the load](Pacer::follow_load) runs passes only while the
 //! node is busy, and fits its period to the rate of the packets.
 //!
 //! ```text
@@ -41,7 +41,7 @@ use tokio::{
 };
 
 use super::{pass_period::PassPeriod, pass_schedule::PassSchedule};
-use crate::{CpuLoad, Env, Unfinished, UnfinishedWork};
+use crate::{Env, Unfinished, UnfinishedWork};
 
 /// The number of packets within one period at which periodic passes begin.
 const BUSY_PACKETS: usize = 4;
@@ -185,12 +185,6 @@ impl Pacer {
     pub async fn catch_up(&self) {
         self.queue.wake_and_track(Readiness::Data);
         self.queue.unhandled.wait(&self.queue.env).await;
-    }
-
-    /// Whether a quiet socket belongs in this pacer's queue now. Without passes, that queue only adds
-    /// a step to the way of each packet.
-    pub(super) fn wants_sockets(&self) -> bool {
-        !self.queue.follows_load.load(Relaxed) || self.queue.env.cpu_load() > CpuLoad::Light
     }
 
     pub(super) fn register(&self, socket: &TcpStream) -> io::Result<PacerRegistration> {

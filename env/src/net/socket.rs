@@ -1,5 +1,5 @@
 //! An accepted socket, which moves between the runtime and a [`Pacer`] as the client's packet rate
-//! or the node's load changes.
+//! changes.
 
 use std::{
     io::{self, IoSlice, Write},
@@ -55,12 +55,12 @@ impl Socket {
         }
     }
 
-    /// Records a read that has drained the socket, and changes the queue if the client's rate or
-    /// the node's load has changed.
+    /// Records a read that has drained the socket, and changes the queue if the client's rate has
+    /// changed.
     fn note_arrival(&mut self, context: &Context<'_>) {
-        let Some(pacer) = &self.pacer else {
+        if self.pacer.is_none() {
             return;
-        };
+        }
         #[expect(clippy::disallowed_methods, reason = "this is the injected network")]
         let now = Instant::now();
         self.pauses = match self.read_at.replace(now) {
@@ -68,7 +68,8 @@ impl Socket {
             _ => 0,
         };
 
-        let should_be_paced = self.pauses >= PAUSES_MIN && pacer.wants_sockets();
+        // A node without passes moves quiet sockets too, because `Pacer::catch_up` sees only those.
+        let should_be_paced = self.pauses >= PAUSES_MIN;
         if should_be_paced != matches!(self.state, SocketMode::Paced(..)) {
             self.change_queue(context);
         }

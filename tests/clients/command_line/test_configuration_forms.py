@@ -130,6 +130,12 @@ def test_show_prints_each_value_with_its_source_and_no_secret(tmp_path):
     assert {key: again[key]["value"] or "" for key in shown} == {key: one["value"] for key, one in shown.items()}
 
 
+@pytest.mark.parametrize(("workers", "scheduler"), [("4", "mainstem"), ("5", "tokio")])
+def test_show_prints_the_scheduler_that_a_node_would_choose(workers, scheduler):
+    text = run("config", "show", variables={"TOKIO_WORKER_THREADS": workers}).stdout
+    assert f'mainstem.scheduler = "{scheduler}"  # default' in text.splitlines()
+
+
 @pytest.mark.parametrize(("level", "code"), [("warning", 0), ("info,mainstem_log=debug", 0), ("loud", 2)])
 def test_check_knows_the_log_levels(tmp_path, level, code):
     file = tmp_path / "mainstem.toml"

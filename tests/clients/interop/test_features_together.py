@@ -95,9 +95,10 @@ def test_four_digits_of_an_expiry_are_decimal_only_from_a_producer(make_broker):
     node.stop()
 
 
-def test_a_will_precedes_the_birth_message_of_the_same_program_under_a_new_id(make_broker):
-    # A long period lets a few quiet clients keep the pacer in its passes, as a fleet does.
-    node, count = make_broker("reborn", {"mqtt.linger.ms": 50}), 30
+# A long period lets a few quiet clients keep the pacer in its passes, as a fleet does.
+@pytest.mark.parametrize("settings", [{"mqtt.linger.ms": 50}, {}], ids=["passes", "light"])
+def test_a_will_precedes_the_birth_message_of_the_same_program_under_a_new_id(make_broker, settings):
+    node, count = make_broker(f"reborn-{len(settings)}", settings), 30
     with ExitStack() as stack:
         old = [stack.enter_context(client(node, f"old-{n}", will=(f"status/{n}", b"offline"))) for n in range(count)]
         old[0].publish("status/created", b"")

@@ -122,13 +122,14 @@ async fn under_load_packets_wait_for_a_pass_and_others_do_not() {
 }
 
 #[tokio::test]
-async fn a_pacer_that_follows_the_load_has_sockets_and_passes_only_on_a_busy_node() {
+async fn a_pacer_that_follows_the_load_keeps_quiet_sockets_but_runs_passes_only_on_a_busy_node() {
     let (pacer, tasks) = pacer_at(CpuLoad::Light);
     pacer.follow_load();
-    let (mut client, mut socket) = connect(&pacer).await;
+    let (mut client, mut socket) = paced(&pacer).await;
     for _ in 0..20 {
         exchange(&mut client, &mut socket, true).await;
-        assert!(!is_paced(&socket));
+        assert!(is_paced(&socket));
+        assert_eq!(pacer.busy_period(), None);
     }
 
     *tasks.0.lock() = CpuLoad::Busy;
@@ -144,7 +145,7 @@ async fn a_pacer_that_follows_the_load_has_sockets_and_passes_only_on_a_busy_nod
     pacer.prompt();
     exchange(&mut client, &mut socket, true).await;
     assert_eq!(pacer.busy_period(), None);
-    assert!(!is_paced(&socket));
+    assert!(is_paced(&socket));
 }
 
 #[tokio::test]

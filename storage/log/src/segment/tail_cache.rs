@@ -20,7 +20,7 @@ const ENTRY_BYTES: usize = 128;
 /// The most batches that one read returns, since the shard waits for the cache lock during a read.
 const READ_BATCHES_MAX: usize = 4096;
 
-/// The age beyond which an append evicts batches once the shard's cache exceeds its reserve. Readers
+/// The age beyond which batches are evicted once the shard's cache exceeds its reserve. Readers
 /// at the log end have already read older batches, so a modest load does not fill the whole limit.
 const RECENT: Duration = Duration::from_secs(5);
 
@@ -175,27 +175,21 @@ impl ShardCache {
         self.bytes += run.bytes;
         metrics.cache_bytes.add(run.bytes as i64);
         self.queue.push_back(run);
-        self.evict(limits, limits.reserved, now, metrics);
+        self.evict(limits, now, metrics);
     }
 
     /// Evicts the batches for which the node's memory has no room any more, and the old ones that
     /// take the room of other shards.
     pub(crate) fn trim(&mut self, now: Duration, metrics: &Metrics) {
         let limits = self.share.limits();
-        self.evict(limits, limits.even, now, metrics);
+        self.evict(limits, now, metrics);
         self.queue.shrink_to(2 * self.queue.len());
     }
 
-    /// Evicts the oldest runs down to the limit, and those that are not recent down to `lasting_bytes`.
-    fn evict(
-        &mut self,
-        limits: TailLimits,
-        lasting_bytes: usize,
-        now: Duration,
-        metrics: &Metrics,
-    ) {
+    /// Evicts the oldest runs down to the limit, and those that are not recent down to the reserve.
+    fn evict(&mut self, limits: TailLimits, now: Duration, metrics: &Metrics) {
         let is_surplus = |bytes, run: &Run| {
-            bytes > limits.max || (bytes > lasting_bytes && now > run.cached_at + RECENT)
+            bytes > limits.max || (bytes > limits.reserved && now > run.cached_at + RECENT)
         };
         let before = self.bytes;
         while (self.queue.front()).is_some_and(|oldest| is_surplus(self.bytes, oldest))

@@ -36,8 +36,6 @@ pub(crate) struct TailShare {
 pub(super) struct TailLimits {
     /// The size that no other shard can take away.
     pub(super) reserved: usize,
-    /// The size that each shard gets if all are busy.
-    pub(super) even: usize,
     pub(super) max: usize,
 }
 
@@ -61,7 +59,6 @@ impl TailShare {
         let wanted = usize::max(even - reserved, found - found / LEFT_PART);
         TailLimits {
             reserved,
-            even,
             max: self.lease.limit().min(reserved + wanted.min(found)),
         }
     }

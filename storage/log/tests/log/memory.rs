@@ -41,7 +41,7 @@ fn busy_shard_uses_the_tail_cache_of_idle_ones_until_its_batches_are_old() {
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
-        assert!((1..=tail_cache_bytes / 16).contains(&caches.used()));
+        assert!((1..=tail_cache_bytes / 64).contains(&caches.used()));
     });
 }
 
