@@ -141,8 +141,11 @@ impl Scene {
         let first = self.open();
         let is_whole = |broker: &BrokerId| {
             let log = self.cluster.nodes[&broker.0].replication.held(partition(0));
-            !self.has_failed(broker.0)
-                && log.is_some_and(|log| log.segments().iter().all(|segment| segment.held))
+            let segments = log.map(|log| log.segments()).unwrap_or_default();
+
+            // A log that has not learnt of the seal yet does not know what it lacks.
+            let is_current = segments.last().map(|last| last.id) == Some(self.open().id);
+            !self.has_failed(broker.0) && is_current && segments.iter().all(|segment| segment.held)
         };
         let is_repaired = || {
             let open = self.open();
