@@ -65,7 +65,7 @@ def test_a_record_beyond_the_maximum_age_is_skipped(broker, cli, make_broker, sc
     assert producer.flush(LIMIT_S) == 0
     url = f"{scheme}://{remote.host}:{remote.ports[scheme]}"
     cli.run("link", "add", name, "--url", url, "--out", name, "--from", "earliest", "--max-age", "1h")
-    link = wait_link(broker, name, "two are sent", lambda link: link["sent"] >= 2)
+    link = wait_link(broker, name, "two are sent", lambda link: (link["sent"] or 0) >= 2)
     assert (stored(remote, name), link["skipped"]) == (["1800", "0"], {"max_age": 2})
     remote.stop()
 

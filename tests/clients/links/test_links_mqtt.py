@@ -301,7 +301,7 @@ def test_a_rate_paces_inbound_messages(broker, cli, tmp_path):
         wait_link(broker, "slow", "it is connected", lambda link: link["state"] == "connected")
         began = time.monotonic()
         publish_all(remote, "slow", numbers(500))
-        link = wait_link(broker, "slow", "some are received", lambda link: link["received"] >= 5)
+        link = wait_link(broker, "slow", "some are received", lambda link: (link["received"] or 0) >= 5)
         assert link["received"] <= 10 * (time.monotonic() - began) + 2
         assert link["lag_records"] is None
 

@@ -220,10 +220,10 @@ def test_the_remotes_messages_do_not_undo_what_the_link_has_yet_to_read(broker, 
         cli.run("link", "alter", name, "--max-messages-per-second", 1, "--no-check")
         cli.run("link", "resume", name)
         expected = {valve: value} if value else {}
-        wait_link(broker, name, "the copy is stored", lambda link: link["received"] > before)
+        wait_link(broker, name, "the copy is stored", lambda link: (link["received"] or 0) > before)
         assert retained(broker, valve) == expected
         retain(remote, {valve: "live"})
-        wait_link(broker, name, "the live message is stored", lambda link: link["received"] > before + 1)
+        wait_link(broker, name, "the live message is stored", lambda link: (link["received"] or 0) > before + 1)
         assert retained(broker, valve) == expected
         cli.run("link", "alter", name, "--reset", "max-messages-per-second", "--no-check")
         wait_retained(remote, valve, expected)
@@ -243,7 +243,7 @@ def test_an_unread_last_value_outlasts_messages_without_retain_and_a_restart(bro
             publish_all(broker, f"{name}/backlog", ["x" * 10_000] * 150)
             retain(broker, {valve: payload})
         publish_all(remote, valve, ["plain"])
-        wait_link(broker, name, "the plain message is stored", lambda link: link["received"] >= 2)
+        wait_link(broker, name, "the plain message is stored", lambda link: (link["received"] or 0) >= 2)
         assert retained(broker, valve) == expected
         # The link starts anew, and so forgets that it has stored the site's value again.
         cli.run("link", "alter", name, "--max-messages-per-second", 2, "--no-check")
@@ -292,7 +292,8 @@ def test_values_that_both_sides_publish_at_once_end_the_same_on_both(broker, cli
                 let_pass(number % 10 / 5000, "the messages cross at different points")
                 here.publish(f"race/{number}", b"ours", retain=True)
                 handle.wait_for_publish(LIMIT_S)
-        wait_link(broker, "race", "all have crossed", lambda link: link["received"] > 300 and link["sent"] >= 300)
+        wait_link(broker, "race", "all are received", lambda link: (link["received"] or 0) > 300)
+        wait_link(broker, "race", "all are sent", lambda link: (link["sent"] or 0) >= 300)
         wait_retained(broker, "race/#", retained(remote, "race/#"))
 
 
@@ -375,7 +376,7 @@ def test_a_live_value_right_after_a_move_replaces_the_sites_value(broker, cli, t
         line.cut(stay_down=True)
         wait_at(broker, "moved", f"{standby.host}:{standby.mqtt_port}")
         publish_all(broker, "moved/event", ["behind the site's values"])
-        wait_link(broker, "moved", "the event is sent", lambda link: link["sent"] > sent and link["lag_records"] == 0)
+        wait_link(broker, "moved", "the event is sent", lambda link: link["lag_records"] == 0 and link["sent"] > sent)
         values = retain(standby, {"moved/valve": "new"})
         let_pass(5, "the rest of the refill would send the older value")
         wait_retained(broker, "moved/#", values)
@@ -405,7 +406,7 @@ def test_a_link_says_when_an_address_has_missed_more_deletions_than_it_keeps(bro
         line.cut(stay_down=True)
         wait_at(broker, "many", f"{standby.host}:{standby.mqtt_port}")
         retain(broker, dict.fromkeys(topics, ""))
-        wait_link(broker, "many", "all are sent", lambda link: link["sent"] >= len(topics))
+        wait_link(broker, "many", "all are sent", lambda link: (link["sent"] or 0) >= len(topics))
         line.heal()
         assert f"{line.address} may retain messages" in wait_at(broker, "many", line.address)["last_error"]
         until(lambda: "cannot send all retained deletions" in broker.log_tail(), "the log warns")

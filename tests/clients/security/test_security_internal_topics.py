@@ -130,7 +130,7 @@ def test_no_listing_or_status_names_a_denied_topic(make_secured, make_store, rem
     admin.post("/links/pause", name="aside")
     for _ in range(40):
         admin.post("/mqtt/publish", topic="ward-gone/x", payload={"text": "x" * 50_000}, qos=1)
-    wait_link(node, "aside", "the lag", lambda link: link["lag_records"] >= 40)
+    wait_link(node, "aside", "the lag", lambda link: (link["lag_records"] or 0) >= 40)
     admin.post("/topics/delete", name="ward-gone")
     admin.post("/links/resume", name="aside")
     wait_link(node, "aside", "the loss", lambda link: "topic ward-gone was deleted" in (link["last_error"] or ""))
