@@ -166,8 +166,10 @@ section! {
         "mqtt.retained.cache.bytes" => retained_cache_bytes: usize = 33_554_432, Long, long_from(0);
         /// The maximum size of a will message in bytes, including topic, payload and properties.
         "mqtt.will.max.bytes" => will_bytes_max: usize = 262_144, Int, ints(0, 268_435_455);
-        /// The maximum number of MQTT connections, counted separately for each MQTT listener.
-        /// Further connections are closed immediately.
+        /// The maximum number of MQTT connections on each MQTT listener. Further connections are
+        /// closed immediately. Unless the key is set, the number follows the node's limits of open
+        /// files and memory, and is at least 100000. The listeners then share the part above
+        /// 100000.
         "mqtt.max.connections" => connections_max: usize = 100_000, Int, int_from(0);
         /// Whether every connection to an MQTT listener must begin with a PROXY protocol header
         /// (version 1 or 2), whose source address is then the client's address.

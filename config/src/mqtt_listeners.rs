@@ -24,6 +24,7 @@ pub const MQTT_LISTENERS_PREFIX: &str = "mqtt.listeners.";
 const NAME_BYTES_MAX: usize = 64;
 const TRANSPORT: &str = "transport";
 const IPV6_ONLY: &str = "ipv6.only";
+const CONNECTIONS_KEY: &str = "mqtt.max.connections";
 
 /// The settings other than `transport` and `ipv6.only`, each with the broker key that defines the
 /// syntax.
@@ -89,6 +90,9 @@ pub struct MqttListener {
     pub allow_plaintext: bool,
     /// The maximum number of concurrent connections.
     pub connections_max: usize,
+    /// True if no key sets `connections_max`. The listener may then exceed that number, as far as the
+    /// node's open files and memory allow.
+    pub has_default_limit: bool,
     /// The template of the prefix of the clients' topics. `None` if clients use the full topics.
     pub mount_point: Option<String>,
     /// Whether connections begin with a PROXY header.
@@ -184,6 +188,7 @@ impl MqttListener {
             allow_anonymous: config.security.mqtt_allow_anonymous,
             allow_plaintext: config.insecure,
             connections_max: config.mqtt.connections_max,
+            has_default_limit: config.configured_value_of(CONNECTIONS_KEY).is_none(),
             mount_point: config.mqtt.mount_point.clone(),
             proxy_protocol: config.mqtt.proxy_protocol,
             proxy_trusted: config.mqtt.proxy_trusted.clone(),
@@ -321,9 +326,12 @@ impl Loader {
             Some("true") => return other(IPV6_ONLY, "needs an IPv6 address"),
             Some(_) => return other(IPV6_ONLY, "expected true or false"),
         };
+        let has_set_limit =
+            settings.contains_key("max.connections") || self.places.contains_key(CONNECTIONS_KEY);
         let mut listener = MqttListener {
             name: Some(name.to_owned()),
             is_ipv6_only,
+            has_default_limit: !has_set_limit,
             ..MqttListener::of(own, address, transport)
         };
         // The node's list of proxies is inherited, because without a list any client could claim
@@ -406,6 +414,23 @@ mod tests {
         let listeners = &config.named_mqtt_listeners;
         assert_eq!(listeners[0].proxy_trusted, config.mqtt.proxy_trusted);
         assert!(listeners[1].proxy_trusted.is_empty());
+    }
+
+    #[test]
+    fn a_limit_of_connections_is_the_default_only_if_no_key_sets_it() {
+        let defaults = |keys: &str| {
+            let config = loaded(keys).expect("valid");
+            let listeners = config.mqtt_listeners();
+            let of = |name: Option<&str>| {
+                let found = listeners.iter().find(|found| found.name.as_deref() == name);
+                found.expect("a listener").has_default_limit
+            };
+            [of(None), of(Some("by_env"))]
+        };
+
+        assert_eq!(defaults(""), [true, true]);
+        assert_eq!(defaults("@by_env.max.connections=100000"), [true, false]);
+        assert_eq!(defaults("mqtt.max.connections=100000"), [false, false]);
     }
 
     #[test]
