@@ -7,8 +7,9 @@
 //! 1. Work that has begun comes first.
 //! 2. The admin listener has a share of the turns, and the other clients have the rest.
 //! 3. Within each of those, addresses with a recent failure come last, but keep a share.
-//! 4. Among equals the oldest comes first, unless it has waited so long that the node is
-//!    overloaded. Then the newest comes first, and the oldest keep a share.
+//! 4. Among equals the oldest comes first, unless the node is overloaded: the oldest has waited
+//!    long, or the one before it has left unserved. Then the newest comes first, and the oldest
+//!    keep a share.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -81,6 +82,10 @@ struct TurnShare {
 struct Arrivals {
     /// The address and the time of each entry, by arrival number.
     waiting: BTreeMap<u64, (IpAddr, Duration)>,
+    /// True if the oldest entry has left without a turn, and no oldest entry has had one since. A
+    /// flood evicts the oldest connections before they have waited for [`OVERLOAD_WAIT`], and a
+    /// turn is wasted on a connection that is evicted next.
+    is_losing_oldest: bool,
     turns: u64,
 }
 
@@ -186,7 +191,7 @@ impl<T> AdmissionQueue<T> {
             &mut self.clients.ordinary,
             &mut self.clients.suspect,
         ] {
-            arrivals.waiting.remove(&number);
+            arrivals.remove_unserved(number);
         }
         Some(entry)
     }
@@ -239,7 +244,8 @@ impl Arrivals {
     fn next(&self, now: Duration) -> Option<(u64, (IpAddr, Duration))> {
         let mut next = self.waiting.first_key_value()?;
         let (_, (_, arrived_at)) = next;
-        let is_overloaded = now.saturating_sub(*arrived_at) >= OVERLOAD_WAIT;
+        let has_waited_long = now.saturating_sub(*arrived_at) >= OVERLOAD_WAIT;
+        let is_overloaded = has_waited_long || self.is_losing_oldest;
         if is_overloaded && !(self.turns + 1).is_multiple_of(OLDEST_TURN) {
             next = self.waiting.last_key_value()?;
         }
@@ -248,9 +254,25 @@ impl Arrivals {
 
     fn pop(&mut self, now: Duration) -> Option<u64> {
         let (number, _) = self.next(now)?;
+        if self.is_oldest(number) {
+            self.is_losing_oldest = false;
+        }
+
         self.waiting.remove(&number);
         self.turns += 1;
         Some(number)
+    }
+
+    /// Removes an entry that leaves without a turn, if the entry is here.
+    fn remove_unserved(&mut self, number: u64) {
+        if self.is_oldest(number) {
+            self.is_losing_oldest = self.waiting.len() > 1;
+        }
+        self.waiting.remove(&number);
+    }
+
+    fn is_oldest(&self, number: u64) -> bool {
+        self.waiting.keys().next() == Some(&number)
     }
 }
 
@@ -312,6 +334,20 @@ mod tests {
         let queue = queue_of(&[&[(Client, GOOD); 10], &[(Begun, BAD); 2]]);
         let expected = [10, 11, 9, 8, 7, 6, 5, 4, 3, 0, 2, 1];
         assert_eq!(order(queue, OVERLOAD_WAIT), expected);
+    }
+
+    #[test]
+    fn the_newest_come_first_while_the_oldest_leave_unserved() {
+        let mut queue = queue_of(&[&[(Client, GOOD); 12]]);
+        assert_eq!(queue.remove(1), Some(0));
+        assert_eq!(order(queue, NOW), [11, 10, 9, 8, 7, 6, 5, 1, 2, 3, 4]);
+    }
+
+    #[test]
+    fn a_younger_entry_that_leaves_changes_no_order() {
+        let mut queue = queue_of(&[&[(Client, GOOD); 4]]);
+        assert_eq!(queue.remove(2), Some(1));
+        assert_eq!(order(queue, NOW), [0, 2, 3]);
     }
 
     #[test]
