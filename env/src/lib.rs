@@ -10,6 +10,7 @@
 //! used only for stored timestamps ([`Clock::wall_ms`]), whose ages come from a [`Timeline`].
 
 mod admission;
+mod blocking;
 mod budget;
 mod clock;
 mod cpu_load;

@@ -5,7 +5,10 @@ use std::{io, num::NonZeroUsize, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::{BoxFuture, CpuLoad, Env, RealTasks, Scheduler, Tasks, cpu_load::LoadGauge};
+use crate::{
+    BoxFuture, Clock, CpuLoad, Env, RealClock, RealTasks, Scheduler, Tasks, blocking::BlockingPool,
+    cpu_load::LoadGauge,
+};
 
 /// Either kind of worker threads. A clone is another handle to the same threads.
 #[derive(Clone)]
@@ -23,6 +26,7 @@ pub struct TokioWorkers {
     /// `None` after the shutdown.
     runtime: Arc<Mutex<Option<Runtime>>>,
     gauge: Arc<LoadGauge>,
+    blocking: Arc<BlockingPool>,
 }
 
 // === impl Workers ===
@@ -68,12 +72,7 @@ impl Workers {
     pub fn shut_down(&self, timeout: Duration) {
         match self {
             Self::Scheduler(scheduler) => scheduler.shut_down(timeout),
-            Self::Tokio(workers) => {
-                let runtime = workers.runtime.lock().take();
-                if let Some(runtime) = runtime {
-                    runtime.shutdown_timeout(timeout);
-                }
-            }
+            Self::Tokio(workers) => workers.shut_down(timeout),
         }
     }
 }
@@ -95,7 +94,20 @@ impl TokioWorkers {
             handle: runtime.handle().clone(),
             runtime: Arc::new(Mutex::new(Some(runtime))),
             gauge: LoadGauge::new(count),
+            blocking: BlockingPool::new(),
         })
+    }
+
+    fn shut_down(&self, timeout: Duration) {
+        let clock = RealClock::new();
+        let began = clock.now();
+        let runtime = self.runtime.lock().take();
+        if let Some(runtime) = runtime {
+            runtime.shutdown_timeout(timeout);
+        }
+
+        let waited = clock.now().saturating_sub(began);
+        self.blocking.shut_down(timeout.saturating_sub(waited));
     }
 
     /// Returns the total busy time of each worker, or `None` for a parked worker. A worker updates
@@ -117,8 +129,8 @@ impl Tasks for TokioWorkers {
         self.handle.spawn(future);
     }
 
-    fn blocking(&self, name: &'static str, work: Box<dyn FnOnce() + Send>) {
-        RealTasks.blocking(name, work);
+    fn blocking(&self, _name: &'static str, work: Box<dyn FnOnce() + Send>) {
+        self.blocking.run(work);
     }
 
     fn dedicated(

@@ -19,9 +19,8 @@
 //! task are longer, and a task can ask to [run last](Env::run_last). Each worker has a second queue for
 //! such tasks, which it serves when its first queue is empty or a burst is over.
 //!
-//! Sockets, timers and the pool for blocking work are tokio's. The tokio runtime has no thread: a
-//! worker without tasks takes the runtime and waits there for events. Tasks that libraries spawn on
-//! tokio run there too.
+//! Sockets and timers are tokio's. The tokio runtime has no thread: a worker without tasks takes the
+//! runtime and waits there for events. Tasks that libraries spawn on tokio run there too.
 
 #[cfg(not(all(test, scheduler_model)))]
 mod alarm;
@@ -48,7 +47,9 @@ use std::{
 use async_task::{ScheduleInfo, WithInfo};
 
 use self::{pool::Pool, worker::Profile};
-use crate::{BoxFuture, CpuLoad, Env, RealTasks, Tasks, cpu_load::LoadGauge};
+use crate::{
+    BoxFuture, CpuLoad, Env, RealTasks, Tasks, blocking::BlockingPool, cpu_load::LoadGauge,
+};
 
 /// The default slice, which is several times the cost of waking a thread, and small compared with
 /// network latency.
@@ -68,6 +69,7 @@ pub struct SchedulerOptions {
 pub struct Scheduler {
     pool: Arc<Pool>,
     gauge: Arc<LoadGauge>,
+    blocking: Arc<BlockingPool>,
 }
 
 /// A guard that removes a task from the pool's list when the task's future is dropped.
@@ -102,7 +104,11 @@ impl Scheduler {
             worker::start(&pool)?;
         }
         let gauge = LoadGauge::new(options.cores);
-        Ok(Self { pool, gauge })
+        Ok(Self {
+            pool,
+            gauge,
+            blocking: BlockingPool::new(),
+        })
     }
 
     /// Returns the real environment, with tasks that run on this scheduler.
@@ -133,7 +139,11 @@ impl Scheduler {
 
     /// Stops the workers and drops all tasks. Waits at most `timeout` for blocked threads.
     pub fn shut_down(&self, timeout: Duration) {
+        let began = self.pool.now();
         self.pool.shut_down(timeout);
+
+        let waited = self.pool.now().saturating_sub(began);
+        self.blocking.shut_down(timeout.saturating_sub(waited));
     }
 
     fn spawn_task(&self, future: BoxFuture<'static, ()>, mut profile: Profile) {
@@ -172,8 +182,8 @@ impl Tasks for Scheduler {
         self.spawn_task(future, Profile::default());
     }
 
-    fn blocking(&self, name: &'static str, work: Box<dyn FnOnce() + Send>) {
-        RealTasks.blocking(name, work);
+    fn blocking(&self, _name: &'static str, work: Box<dyn FnOnce() + Send>) {
+        self.blocking.run(work);
     }
 
     fn dedicated(
