@@ -69,7 +69,7 @@ impl Recovery {
         Box::pin(async move {
             let identity = Identity::read(env, dir).await?;
             let path = dir.join(STORE_DIR);
-            let store = open_store(env, &path, false).await?;
+            let (store, _) = open_store(env, &path, false).await?;
             Self::on(env, path, identity.node_id, store).await
         })
     }

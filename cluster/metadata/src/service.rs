@@ -20,7 +20,10 @@ use crate::{
     image::Image,
     log::MetadataLog,
     quorum::{Leadership, QuorumStatus},
-    raft::{PublishedImage, QuorumConnections, RaftBootstrap, RaftLog, RaftOptions, check},
+    raft::{
+        CheckedContent, PublishedImage, QuorumConnections, RaftBootstrap, RaftLog, RaftOptions,
+        check, check_again,
+    },
     store::{MemoryDisk, MemoryStore, Store, on_store},
 };
 
@@ -128,7 +131,11 @@ impl Metadata {
             StoreKind::Kept(disk) => Arc::new(MemoryStore::new(disk.clone())),
             StoreKind::RocksDb => return Box::pin(Self::on_disk(env, options, cluster)).await,
         };
-        let on = Self::on(env, &options, store, String::new(), cluster);
+        let content = on_store(&env, &store, check)
+            .await
+            .map_err(|error| MetadataError::Raft(error.to_string()))?;
+
+        let on = Self::on(env, &options, store, content, String::new(), cluster);
         // The start runs once, so its large future is boxed instead of growing every caller's
         // future.
         let (metadata, _) = Box::pin(on).await?;
@@ -145,19 +152,30 @@ impl Metadata {
         let path = dir.join(STORE_DIR);
         #[cfg(feature = "rocksdb")]
         open::check_sync_point(&env, &path, options.node_id).await?;
-        let store = open_store(&env, &path, !identity.store_made).await?;
+        let (store, checked) = open_store(&env, &path, !identity.store_made).await?;
         let damaged = |damage| MetadataError::StoreDamaged {
             path: path.clone(),
             damage,
         };
-        let is_blank = on_store(&env, &store, |store| {
-            Ok(check(store)? && Promise::load(store)?.is_none())
+        let checking = on_store(&env, &store, |store| {
+            let content = check_again(store, checked)?;
+            let is_unused = content.is_blank && Promise::load(store)?.is_none();
+            Ok((content, is_unused))
         });
-        if is_blank.await.map_err(damaged)? && identity.store_made {
+        let (content, is_unused) = checking.await.map_err(damaged)?;
+        if is_unused && identity.store_made {
             return Err(MetadataError::StoreLost { path });
         }
+
         let known = identity.cluster_id.clone();
-        let on = Self::on(env.clone(), &options, store, known.clone(), cluster);
+        let on = Self::on(
+            env.clone(),
+            &options,
+            store,
+            content,
+            known.clone(),
+            cluster,
+        );
         let (metadata, standing) = Box::pin(on).await?;
         let settled = if identity.store_made && standing != known {
             let found = standing;
@@ -186,6 +204,7 @@ impl Metadata {
         env: Env,
         options: &MetadataOptions,
         store: Arc<dyn Store>,
+        content: CheckedContent,
         known: String,
         cluster: Option<ClusterOptions>,
     ) -> Result<(Self, String), MetadataError> {
@@ -204,6 +223,7 @@ impl Metadata {
             env: env.clone(),
             node: node_id,
             store: Arc::clone(&store),
+            content,
             published: Arc::clone(&published),
             links: links.clone(),
             me: cluster
@@ -478,8 +498,9 @@ async fn begin(
     hub: Option<&Hub>,
     has_seeds: bool,
 ) -> Result<RaftBootstrap, MetadataError> {
-    let stored = on_store(&options.env, &options.store, |store| {
-        let is_blank = check(store)? && store.last()?.is_none();
+    let has_no_vote = options.content.is_blank;
+    let stored = on_store(&options.env, &options.store, move |store| {
+        let is_blank = has_no_vote && store.last()?.is_none();
         Ok((is_blank, Promise::load(store)?))
     });
     let (is_blank, promise) = stored
@@ -520,7 +541,7 @@ pub(crate) async fn open_store(
     _env: &Env,
     _path: &std::path::Path,
     _create: bool,
-) -> Result<Arc<dyn Store>, MetadataError> {
+) -> Result<(Arc<dyn Store>, Option<CheckedContent>), MetadataError> {
     Err(MetadataError::StoreNotBuilt)
 }
 

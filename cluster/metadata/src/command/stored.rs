@@ -1,6 +1,11 @@
 //! The envelope in which commands are stored.
 
-use serde::{Deserialize, Serialize};
+use std::fmt;
+
+use serde::{
+    Deserialize, Deserializer, Serialize,
+    de::{Error, MapAccess, Visitor},
+};
 
 use super::{COMMAND_FORMAT, Command};
 
@@ -12,19 +17,28 @@ const COMMAND_FORMAT_MIN: u16 = 1;
 const PLACED_SEALS: u16 = 3;
 
 /// A command with its format number, as stored in the log.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(try_from = "EnvelopeForm")]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Envelope {
     format: u16,
     pub(crate) command: Command,
 }
 
-/// An envelope whose format is not yet checked, and whose command is not yet decoded.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct EnvelopeForm {
-    format: u16,
-    command: serde_json::Value,
+#[serde(field_identifier, rename_all = "lowercase")]
+enum EnvelopeField {
+    Format,
+    Command,
+}
+
+/// Reads an envelope. The format is written first, so a command of a current format is decoded
+/// straight from its text.
+struct EnvelopeVisitor;
+
+/// The value of an envelope's field `command`.
+enum StoredCommand {
+    Decoded(Command),
+    /// A command whose format is old, unsupported, or not known yet.
+    Undecoded(serde_json::Value),
 }
 
 /// The reason why a stored command cannot be read.
@@ -35,7 +49,7 @@ pub(crate) enum EnvelopeError {
     )]
     Format(u16),
     #[error("failed to decode metadata command: {0}")]
-    Command(serde_json::Error),
+    Command(String),
 }
 
 // === impl Envelope ===
@@ -49,22 +63,71 @@ impl Envelope {
     }
 }
 
-impl TryFrom<EnvelopeForm> for Envelope {
-    type Error = EnvelopeError;
+impl<'de> Deserialize<'de> for Envelope {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(EnvelopeVisitor)
+    }
+}
 
-    fn try_from(form: EnvelopeForm) -> Result<Self, EnvelopeError> {
-        if !(COMMAND_FORMAT_MIN..=COMMAND_FORMAT).contains(&form.format) {
-            return Err(EnvelopeError::Format(form.format));
+// === impl EnvelopeVisitor ===
+
+impl<'de> Visitor<'de> for EnvelopeVisitor {
+    type Value = Envelope;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a metadata command with its format")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Envelope, A::Error> {
+        let mut format = None;
+        let mut command = None;
+        while let Some(field) = map.next_key()? {
+            match field {
+                EnvelopeField::Format if format.is_none() => format = Some(map.next_value()?),
+                EnvelopeField::Format => return Err(Error::duplicate_field("format")),
+                EnvelopeField::Command if command.is_none() => {
+                    command = Some(StoredCommand::read(&mut map, format)?);
+                }
+                EnvelopeField::Command => return Err(Error::duplicate_field("command")),
+            }
         }
-        let mut command = form.command;
-        if form.format < PLACED_SEALS
+
+        let format = format.ok_or_else(|| A::Error::missing_field("format"))?;
+        let command = command.ok_or_else(|| A::Error::missing_field("command"))?;
+        let command = command.decode(format).map_err(A::Error::custom)?;
+        Ok(Envelope::new(command))
+    }
+}
+
+// === impl StoredCommand ===
+
+impl StoredCommand {
+    fn read<'de, A: MapAccess<'de>>(map: &mut A, format: Option<u16>) -> Result<Self, A::Error> {
+        if !matches!(format, Some(PLACED_SEALS..=COMMAND_FORMAT)) {
+            return map.next_value().map(Self::Undecoded);
+        }
+
+        map.next_value()
+            .map(Self::Decoded)
+            .map_err(|error| Error::custom(EnvelopeError::Command(error.to_string())))
+    }
+
+    fn decode(self, format: u16) -> Result<Command, EnvelopeError> {
+        let mut command = match self {
+            Self::Decoded(command) => return Ok(command),
+            Self::Undecoded(command) => command,
+        };
+        if !(COMMAND_FORMAT_MIN..=COMMAND_FORMAT).contains(&format) {
+            return Err(EnvelopeError::Format(format));
+        }
+
+        if format < PLACED_SEALS
             && let Some(fields) = command.as_object_mut()
             && let Some(seals) = fields.remove("SealAndOpen")
         {
             fields.insert("SealAndOpenSingle".to_owned(), seals);
         }
-        let command = serde_json::from_value(command).map_err(EnvelopeError::Command)?;
-        Ok(Self::new(command))
+        serde_json::from_value(command).map_err(|error| EnvelopeError::Command(error.to_string()))
     }
 }
 
@@ -81,7 +144,8 @@ mod tests {
             r#"{"format":3,"command":{"AllocateProducerIds":{"count":5}}}"#
         );
         let earlier = text.replace("\"format\":3", "\"format\":1");
-        for text in [text, earlier] {
+        let reordered = r#"{"command":{"AllocateProducerIds":{"count":5}},"format":3}"#.to_owned();
+        for text in [text, earlier, reordered] {
             assert_eq!(
                 serde_json::from_str::<Envelope>(&text).expect("decode"),
                 envelope
@@ -140,6 +204,13 @@ mod tests {
             r#"{"format":1,"command":"Unheard"}"#,
             r#"{"format":1,"command":{"AllocateProducerIds":{"count":5,"more":1}}}"#,
             r#"{"format":1,"command":"Barrier","more":1}"#,
+            r#"{"format":3,"command":"Unheard"}"#,
+            r#"{"format":3,"command":{"AllocateProducerIds":{"count":5,"more":1}}}"#,
+            r#"{"format":3,"command":"Barrier","format":99}"#,
+            r#"{"format":3,"command":"Barrier","command":"Barrier"}"#,
+            r#"{"command":"Barrier","format":99}"#,
+            r#"{"command":"Barrier"}"#,
+            r#"{"format":3}"#,
         ] {
             assert!(serde_json::from_str::<Envelope>(text).is_err(), "{text}");
         }

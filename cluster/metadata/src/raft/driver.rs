@@ -1,5 +1,5 @@
 //! The node's Raft loop, which publishes the leadership, updates the members' addresses, sends
-//! heartbeats and starts elections.
+//! heartbeats, starts elections and has the log trimmed.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -13,6 +13,7 @@ use super::{
     heartbeat::{HeartbeatSchedule, YIELD_FOR},
     network::broker,
     node::is_sole_voter,
+    trimming::Trimming,
     wire::Kind,
 };
 use crate::quorum::Leadership;
@@ -38,6 +39,7 @@ impl RaftLog {
         let mut metrics = self.raft.metrics();
         let mut membership = None;
         let mut pacemaker = HeartbeatSchedule::default();
+        let mut trimming = Trimming::default();
         loop {
             let now = metrics.borrow_and_update().clone();
             if let Err(error) = &now.running_state
@@ -59,6 +61,7 @@ impl RaftLog {
             }
             self.publish_leadership(self.leadership_of(&now));
             self.beat(&now, &mut pacemaker).await;
+            self.trim(&now, &mut trimming).await;
             if may_seek_votes(&now, self.node) {
                 self.seek_votes(&now).await;
             } else if now.state == ServerState::Leader {

@@ -14,10 +14,12 @@ use openraft::{
     EntryPayload, LogState, OptionalSend, RaftLogReader,
     storage::{LogFlushed, RaftLogStorage},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::{
-    Entry, LogId, NodeId, StorageResult, StoreOperation, Types, Vote, from_bytes, to_bytes,
+    Entry, LogId, NodeId, StorageResult, StoreOperation, Types, Vote, from_bytes,
+    log_sizes::LogSizes, to_bytes,
 };
 use crate::{
     error::StoreError,
@@ -38,6 +40,7 @@ pub(crate) struct LogStore {
     /// Index of the last entry known to be committed, for health.
     committed: Arc<AtomicU64>,
     writes: Arc<WriteCounts>,
+    sizes: Arc<Mutex<LogSizes>>,
     /// The last entry of the stored snapshot.
     snapshot_covers: watch::Receiver<Option<LogId>>,
 }
@@ -63,8 +66,14 @@ impl LogStore {
             store,
             committed,
             writes: Arc::default(),
+            sizes: Arc::default(),
             snapshot_covers,
         }
+    }
+
+    /// Returns the sizes of the stored entries. A node sets them when it starts on a used store.
+    pub(super) fn sizes(&self) -> MutexGuard<'_, LogSizes> {
+        self.sizes.lock()
     }
 
     /// Each failed reopening counts as a write that has begun and ended. A store that waits for
@@ -227,6 +236,9 @@ impl RaftLogStorage<Types> for LogStore {
             .map(|entry| Ok((entry.log_id.index, to_bytes("log entry", &entry)?)))
             .collect();
         let encoded = encoded.map_err(|error| StoreOperation::WriteLog.failed(error))?;
+        for (index, bytes) in &encoded {
+            self.sizes().append(*index, bytes.len());
+        }
 
         // openraft waits for the callback before it continues, so no other work could overlap with
         // the write.
@@ -245,6 +257,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn truncate(&mut self, log_id: LogId) -> StorageResult<()> {
+        self.sizes().truncate(log_id.index);
         self.on_store(StoreOperation::WriteLog, move |store| {
             store.truncate(log_id.index)
         })
@@ -258,6 +271,8 @@ impl RaftLogStorage<Types> for LogStore {
         if covered.await.is_err() {
             return Err(StoreOperation::WriteLog.failed(StoreError::Missing { what: "snapshot" }));
         }
+
+        self.sizes().purge(log_id.index);
         let purged = to_bytes("purged log id", &log_id)
             .map_err(|error| StoreOperation::WriteLog.failed(error))?;
         self.on_store(StoreOperation::WriteLog, move |store| {

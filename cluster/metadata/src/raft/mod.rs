@@ -11,6 +11,7 @@ mod driver;
 mod election;
 mod gateways;
 mod heartbeat;
+mod log_sizes;
 mod log_store;
 mod members;
 mod network;
@@ -20,6 +21,7 @@ mod runtime;
 mod server;
 mod snapshots;
 mod state_machine;
+mod trimming;
 mod upgrade;
 pub(crate) mod wire;
 
@@ -33,7 +35,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub(crate) use self::{
-    check::check,
+    check::{CheckedContent, check, check_again},
     election::is_majority,
     gateways::GatewayAbsences,
     members::{JoinAnswer, JoinRequest},

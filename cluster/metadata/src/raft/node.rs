@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::{
-    LogId, Metrics, NodeId, PublishedImage, QuorumNode,
+    CheckedContent, LogId, Metrics, NodeId, PublishedImage, QuorumNode,
     doubt::RestartDoubt,
     election::{Election, LEASE_MS, RAFT_LEASE_MS},
     heartbeat::Contacts,
@@ -29,7 +29,7 @@ use super::{
     network::{QuorumCallError, QuorumConnections, SNAPSHOT_CHUNK_MS, broker},
     runtime::EnvRaft,
     snapshots::IncomingSnapshot,
-    state_machine::{AppliedState, StateMachine},
+    state_machine::StateMachine,
     wire::Kind,
 };
 use crate::{
@@ -43,11 +43,8 @@ use crate::{
     transport::CallError,
 };
 
-/// The number of entries after which the image is stored as a snapshot and the log is purged.
+/// The number of entries after which the image is stored as a snapshot, however small they are.
 const SNAPSHOT_ENTRIES: u64 = 5_000;
-/// The number of entries that are kept although a snapshot covers them, for followers that lag
-/// slightly.
-const ENTRIES_KEPT: u64 = 1_000;
 /// The size of one snapshot chunk.
 const SNAPSHOT_CHUNK_BYTES: u64 = 1024 * 1024;
 /// The time that the start of a quorum of one waits for the leadership, which needs two synced
@@ -71,8 +68,9 @@ const COMMAND_BYTES_MAX: usize = 8 * 1024 * 1024;
 pub(crate) struct RaftOptions {
     pub(crate) env: Env,
     pub(crate) node: NodeId,
-    /// The store, which must have passed the consistency check.
     pub(crate) store: Arc<dyn Store>,
+    /// The result of the store's consistency check.
+    pub(crate) content: CheckedContent,
     pub(crate) published: Arc<PublishedImage>,
     pub(crate) links: QuorumConnections,
     /// The membership entry that this node advertises.
@@ -119,6 +117,8 @@ pub(crate) struct RaftLog {
     pub(super) incoming: Mutex<IncomingSnapshot>,
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) published: Arc<PublishedImage>,
+    /// The size of the snapshot that the node started from.
+    pub(super) first_snapshot_bytes: usize,
     /// A lock that is held while a node is admitted or the feature level is raised, because each
     /// decision depends on the other.
     pub(super) admission: tokio::sync::Mutex<()>,
@@ -173,6 +173,7 @@ impl RaftLog {
             env,
             node,
             store,
+            content,
             published,
             links,
             me,
@@ -180,14 +181,12 @@ impl RaftLog {
             feature_level_max,
         } = options;
         let committed = Arc::new(AtomicU64::new(0));
-        let state = on_store(&env, &store, AppliedState::load)
-            .await
-            .map_err(raft_failed)?;
         let machine = StateMachine::new(
             env.clone(),
             Arc::clone(&store),
             Arc::clone(&published),
-            state,
+            content.state,
+            content.snapshot_covers,
         );
         let mut log = LogStore::new(
             env.clone(),
@@ -195,6 +194,8 @@ impl RaftLog {
             Arc::clone(&committed),
             machine.snapshot_covers(),
         );
+        *log.sizes() = content.sizes;
+
         let returns = links.transport().is_some() && log.resign(node).await.map_err(raft_failed)?;
         let config = Arc::new(config());
         let making = Raft::new(node, config, links.clone(), log.clone(), machine);
@@ -219,6 +220,7 @@ impl RaftLog {
             incoming: Mutex::default(),
             leadership: watch::Sender::new(Leadership::default()),
             published,
+            first_snapshot_bytes: content.snapshot_bytes,
             admission: tokio::sync::Mutex::default(),
             changing: tokio::sync::Mutex::default(),
             closing: AtomicBool::new(false),
@@ -587,7 +589,8 @@ fn config() -> Config {
         install_snapshot_timeout: SNAPSHOT_CHUNK_MS,
         snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
-        max_in_snapshot_log_to_keep: ENTRIES_KEPT,
+        // The `trimming` module requests the purges.
+        max_in_snapshot_log_to_keep: u64::MAX,
         ..Config::default()
     }
 }

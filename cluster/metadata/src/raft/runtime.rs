@@ -137,6 +137,18 @@ impl EnvRaft {
             .await
     }
 
+    /// Starts to build a snapshot, unless one is being built.
+    pub(crate) async fn snapshot(&self) -> Result<(), Fatal<NodeId>> {
+        self.call(async |raft| raft.trigger().snapshot().await)
+            .await
+    }
+
+    /// Has the log purged up to and including `index`, as soon as no replication reads that part.
+    pub(crate) async fn purge(&self, index: u64) -> Result<(), Fatal<NodeId>> {
+        self.call(async |raft| raft.trigger().purge_log(index).await)
+            .await
+    }
+
     /// Runs `work` in the node's loop, after all earlier requests.
     pub(crate) fn in_loop(&self, work: impl FnOnce() + Send + 'static) {
         self.raft.external_request(move |_| work());

@@ -144,19 +144,21 @@ impl AppliedState {
 // === impl StateMachine ===
 
 impl StateMachine {
-    /// Creates a state machine that continues from `state`, the state of the stored snapshot.
+    /// Creates a state machine that continues from `state`. The stored snapshot ends at
+    /// `snapshot_covers`, which may be an earlier entry.
     pub(super) fn new(
         env: Env,
         store: Arc<dyn Store>,
         published: Arc<PublishedImage>,
         state: AppliedState,
+        snapshot_covers: Option<LogId>,
     ) -> Self {
         published.publish(&state.image);
         Self {
             env,
             store,
             published,
-            stored: Arc::new(StoredSnapshot::new(state.applied)),
+            stored: Arc::new(StoredSnapshot::new(snapshot_covers)),
             state,
         }
     }

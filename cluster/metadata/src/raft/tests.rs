@@ -1,4 +1,4 @@
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use mainstem_env::Env;
 use openraft::{
@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::{
     Entry, LogId, PublishedImage, QuorumConnections, QuorumNode, RaftBootstrap, RaftLog,
-    RaftOptions, StorageResult, Types, check,
+    RaftOptions, StorageResult, Types, check, check_again,
     log_store::LogStore,
     runtime::within_sync,
     state_machine::{AppliedState, StateMachine},
@@ -32,7 +32,7 @@ impl<G: Send + Sync> StoreBuilder<Types, LogStore, StateMachine, G> for Builder<
         // The suite trims logs of which there is no snapshot.
         let (_, covers) = watch::channel(Some(LogId::new(LeaderId::new(u64::MAX, 0), 0)));
         let log = LogStore::new(env.clone(), Arc::clone(&store), Arc::default(), covers);
-        let machine = StateMachine::new(env, store, Arc::default(), AppliedState::default());
+        let machine = StateMachine::new(env, store, Arc::default(), AppliedState::default(), None);
         Ok((guard, log, machine))
     }
 }
@@ -77,18 +77,23 @@ async fn an_append_carries_a_small_part_of_a_long_log_and_at_least_one_entry() {
     }
 }
 
-async fn start(store: &Arc<dyn Store>) -> (Arc<RaftLog>, Arc<PublishedImage>) {
-    let published = Arc::new(PublishedImage::default());
-    let options = RaftOptions {
+fn options(store: &Arc<dyn Store>) -> RaftOptions {
+    RaftOptions {
         env: Env::real(),
         node: 1,
         store: Arc::clone(store),
-        published: Arc::clone(&published),
+        content: check(&**store).expect("sound"),
+        published: Arc::default(),
         links: QuorumConnections::new(None),
         me: QuorumNode::default(),
         voters_wanted: 1,
         feature_level_max: crate::FeatureLevel::LATEST,
-    };
+    }
+}
+
+async fn start(store: &Arc<dyn Store>) -> (Arc<RaftLog>, Arc<PublishedImage>) {
+    let options = options(store);
+    let published = Arc::clone(&options.published);
     let log = RaftLog::start(options, RaftBootstrap::Alone).await;
     (log.expect("start"), published)
 }
@@ -126,7 +131,7 @@ async fn a_restart_applies_everything_that_was_committed() {
         .put(Key::Committed, &first, Durability::Lazy)
         .expect("put");
 
-    assert!(!check(&*store).expect("sound"));
+    assert!(!check(&*store).expect("sound").is_blank);
     let (log, published) = start(&store).await;
     let answer = log
         .propose(Command::AllocateProducerIds { count: 1 }, None)
@@ -156,7 +161,7 @@ async fn the_log_is_trimmed_behind_a_snapshot_and_a_restart_needs_no_more() {
     let mut metrics = log.raft().metrics();
     let trimmed = metrics.wait_for(|metrics| metrics.purged.is_some());
     Env::real()
-        .timeout(std::time::Duration::from_secs(20), trimmed)
+        .timeout(Duration::from_secs(20), trimmed)
         .await
         .expect("in time")
         .ok();
@@ -171,9 +176,103 @@ async fn the_log_is_trimmed_behind_a_snapshot_and_a_restart_needs_no_more() {
 }
 
 #[tokio::test]
+async fn a_few_large_entries_cause_a_snapshot_and_a_purge_across_restarts() {
+    let store = memory();
+    let stored_entries = || store.read(0, u64::MAX, usize::MAX).expect("read").len();
+    // The command is rejected, and takes its room in the log all the same.
+    let large = Command::SetClusterId {
+        cluster_id: "x".repeat(1 << 20),
+    };
+
+    // No run alone writes a budget of bytes.
+    for _ in 0..7 {
+        let (log, _) = start(&store).await;
+        log.propose(Command::AllocateProducerIds { count: 1 }, None)
+            .await
+            .expect("propose");
+        for _ in 0..3 {
+            let _ = log.propose(large.clone(), None).await;
+        }
+        stop(&log).await;
+    }
+
+    let (log, published) = start(&store).await;
+    let deadline = log.env.now() + Duration::from_secs(20);
+    while stored_entries() > 18 {
+        assert!(log.env.now() < deadline, "{} entries", stored_entries());
+        log.env.sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!(published.image().next_producer_id, 7);
+    stop(&log).await;
+    check(&*store).expect("sound");
+}
+
+#[tokio::test]
+async fn a_start_parses_no_committed_entry_that_the_check_has_parsed() {
+    let store = memory();
+    let (log, _) = start(&store).await;
+    for _ in 0..20 {
+        log.propose(Command::AllocateProducerIds { count: 1 }, None)
+            .await
+            .expect("propose");
+    }
+    stop(&log).await;
+    let options = options(&store);
+    let published = Arc::clone(&options.published);
+
+    // Only a second reading would notice this.
+    store.append(&[(7, b"{}".to_vec())]).expect("append");
+    RaftLog::start(options, RaftBootstrap::Alone)
+        .await
+        .expect("start");
+    assert_eq!(published.image().next_producer_id, 20);
+}
+
+#[tokio::test]
+async fn the_check_applies_no_entry_that_may_be_uncommitted() {
+    let store = memory();
+    let (log, _) = start(&store).await;
+    for _ in 0..5 {
+        log.propose(Command::AllocateProducerIds { count: 1 }, None)
+            .await
+            .expect("propose");
+    }
+    stop(&log).await;
+    store
+        .put(Key::Committed, &log_id(3), Durability::Lazy)
+        .expect("put");
+
+    let content = check(&*store).expect("sound");
+    assert_eq!(content.state.applied.map(|id| id.index), Some(3));
+    assert_eq!(content.state.image.next_producer_id, 2);
+    assert_eq!(content.snapshot_covers, None);
+}
+
+#[tokio::test]
+async fn a_second_check_is_skipped_only_if_the_store_is_unchanged() {
+    let store = memory();
+    let (log, _) = start(&store).await;
+    for _ in 0..5 {
+        log.propose(Command::Barrier, None).await.expect("propose");
+    }
+    stop(&log).await;
+
+    let mut marked = check(&*store).expect("sound");
+    marked.snapshot_bytes = 7;
+    let kept = check_again(&*store, Some(marked)).expect("unchanged");
+    assert_eq!(kept.snapshot_bytes, 7);
+
+    store.truncate(4).expect("truncate");
+    assert!(matches!(
+        check_again(&*store, Some(kept)),
+        Err(StoreError::Hole { .. })
+    ));
+}
+
+#[tokio::test]
 async fn a_store_that_lost_something_is_refused() {
     let store = memory();
-    assert!(check(&*store).expect("blank"));
+    assert!(check(&*store).expect("blank").is_blank);
     let (log, _) = start(&store).await;
     for _ in 0..5 {
         log.propose(Command::Barrier, None).await.expect("propose");
@@ -215,7 +314,7 @@ async fn a_first_start_that_died_before_its_vote_is_finished() {
 
     let store = memory();
     store.append(&entries[..1]).expect("append");
-    assert!(check(&*store).expect("sound"), "nothing was voted");
+    assert!(check(&*store).expect("sound").is_blank, "nothing was voted");
     let (log, _) = start(&store).await;
     assert_eq!(
         log.propose(Command::Barrier, None).await,
@@ -259,6 +358,7 @@ async fn stored_snapshot_always_covers_what_is_trimmed() {
         store.clone(),
         Arc::default(),
         AppliedState::default(),
+        None,
     );
     let mut log = LogStore::new(
         env,

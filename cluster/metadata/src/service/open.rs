@@ -6,7 +6,7 @@ use mainstem_env::Env;
 
 use crate::{
     error::{MetadataError, StoreError},
-    raft::{Replayed, check},
+    raft::{CheckedContent, Replayed, check},
     store::{RocksStore, Store},
 };
 
@@ -48,23 +48,26 @@ pub(super) async fn check_sync_point(
     })
 }
 
-/// Opens the RocksDB store in `path`. Creates the store only if `create` is set.
+/// Opens the RocksDB store in `path`. Creates the store only if `create` is set. Otherwise also
+/// returns the content that the store had before it was opened for writing.
 pub(crate) async fn open_store(
     env: &Env,
     path: &Path,
     create: bool,
-) -> Result<Arc<dyn Store>, MetadataError> {
+) -> Result<(Arc<dyn Store>, Option<CheckedContent>), MetadataError> {
     let world = env.clone();
     let path = path.to_owned();
-    let open = move || -> Result<Arc<dyn Store>, MetadataError> {
+    let open = move || -> Result<(Arc<dyn Store>, _), MetadataError> {
+        let mut content = None;
         if !create {
             check_files(&world, &path)?;
-            check_content(&path)?;
+            content = Some(check_content(&path)?);
         }
+
         let space = world.fs.space(path.parent().unwrap_or(&path));
         let disk_bytes = space.map_or(u64::MAX, |space| space.total);
         match RocksStore::open(&path, create, disk_bytes) {
-            Ok(store) => Ok(Arc::new(store)),
+            Ok(store) => Ok((Arc::new(store), content)),
             Err(damage) => Err(MetadataError::StoreDamaged { path, damage }),
         }
     };
@@ -75,9 +78,9 @@ pub(crate) async fn open_store(
 
 /// Reads the whole store before it is opened for writing, so that a corrupt store is left
 /// unchanged.
-fn check_content(path: &Path) -> Result<(), MetadataError> {
+fn check_content(path: &Path) -> Result<CheckedContent, MetadataError> {
     let store = RocksStore::open_to_read(path);
-    let checked = store.and_then(|store| check(&store).map(|_| ()));
+    let checked = store.and_then(|store| check(&store));
     checked.map_err(|damage| MetadataError::StoreDamaged {
         path: path.to_owned(),
         damage,
