@@ -2,6 +2,7 @@
 
 import json
 import re
+import resource
 import subprocess
 import textwrap
 from collections.abc import Iterator
@@ -28,9 +29,16 @@ class Generated:
     follows: str
 
 
+def limit_open_files() -> None:
+    """Keeps the builder's limits out of the default of `mqtt.max.connections`."""
+    resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
+
+
 def output(binary: Path, *arguments: str) -> str:
     # An empty environment keeps the builder's own settings out of the pages.
-    done = subprocess.run(["mainstem", *arguments], executable=binary, env={}, capture_output=True, text=True)
+    done = subprocess.run(
+        ["mainstem", *arguments], executable=binary, env={}, preexec_fn=limit_open_files, capture_output=True, text=True
+    )
     if done.returncode != 0:
         raise SiteError(f"`mainstem {' '.join(arguments)}` failed: {done.stderr}")
 
