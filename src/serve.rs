@@ -15,6 +15,7 @@ use mainstem_peers::PeersError;
 use mainstem_process::{
     addresses::Addresses,
     banner,
+    connections::{files_max, mqtt_connections_max},
     data_dir::{self, DataDirError},
     logging,
     metrics::{self, ProcessMetrics},
@@ -175,7 +176,8 @@ pub(crate) async fn start(
     mut deps: NodeDeps,
     admin_config: &Config,
 ) -> Result<Serving, ServeError> {
-    deps.budget_memory(Some(mainstem_process::memory::limit_bytes()));
+    let memory_bytes = mainstem_process::memory::limit_bytes();
+    deps.budget_memory(Some(memory_bytes));
     let env = deps.env.clone();
     let config = deps.config.clone();
     let began = env.now();
@@ -189,6 +191,8 @@ pub(crate) async fn start(
     if let Some(files) = metrics::files_left(deps.open_files_max) {
         listeners.limit_files(files);
     }
+    let connections_max = mqtt_connections_max(&config, files_max(), memory_bytes);
+    listeners.raise_mqtt_limit(&config, connections_max);
     if let Some(workers) = mainstem_process::workers::workers() {
         listeners.set_workers(workers);
     }

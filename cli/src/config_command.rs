@@ -12,7 +12,8 @@ use mainstem_config::{
 };
 use mainstem_env::Env;
 use mainstem_process::{
-    escape, logging,
+    connections::{files_max, mqtt_connections_max},
+    escape, logging, memory,
     settings::{INVALID, load, report},
     workers::workers,
 };
@@ -113,6 +114,7 @@ fn show(arguments: &ShowArguments) -> Option<String> {
     if let Some(count) = workers() {
         config.fit_to_workers(count.get());
     }
+    config.mqtt.connections_max = mqtt_connections_max(&config, files_max(), memory::limit_bytes());
 
     let mut keys: Vec<&BrokerKey> = broker_keys().iter().collect();
     keys.sort_by_key(|key| key.name);

@@ -7,6 +7,7 @@
 pub mod addresses;
 pub mod banner;
 pub mod commit;
+pub mod connections;
 pub mod data_dir;
 pub mod escape;
 pub mod logging;

@@ -9,7 +9,9 @@ use mainstem_config::{Config, HostPort, MqttListener, MqttTransport};
 use mainstem_env::{AdmissionClass, Env};
 use mainstem_kafka::{KafkaDeps, KafkaProtocol};
 use mainstem_mqtt::{MqttDeps, MqttProtocol, Transport};
-use mainstem_net::{Bound, FileLimit, Handler, HandshakeQueue, Listening, NetMetrics, Tls};
+use mainstem_net::{
+    Bound, FileLimit, Handler, HandshakeQueue, Listening, NetMetrics, SharedLimit, Tls,
+};
 use mainstem_process::addresses::{ClientAddresses, KafkaAddress, MqttAddress};
 use prometheus::Registry;
 
@@ -110,6 +112,21 @@ impl Listeners {
             bound.limit_files(Some(&devices));
         }
         self.device_files = Some(devices);
+    }
+
+    /// Raises the limit of the MQTT listeners for which no key sets one to `connections_max`. They
+    /// share the part above the key's default.
+    pub fn raise_mqtt_limit(&mut self, config: &Config, connections_max: usize) {
+        let Some(clients) = &mut self.clients else {
+            return;
+        };
+
+        let limit = SharedLimit::new(connections_max.saturating_sub(config.mqtt.connections_max));
+        for (bound, listener) in &mut clients.mqtt {
+            if listener.has_default_limit {
+                bound.share_limit(&limit);
+            }
+        }
     }
 
     /// Returns the limit on the descriptors of MQTT clients, if [`Self::limit_files`] has set one.

@@ -22,6 +22,7 @@
 //!   logs and the handler see the address that it names.
 //! - [`PendingLimit`] bounds the connections that have not logged in, and [`IpLimit`] those of one
 //!   address. Listeners share them.
+//! - A [`SharedLimit`] lets listeners exceed their own limits by a number that they share.
 //! - [`NetMetrics`] counts the traffic of each listener.
 //!
 //! This crate knows nothing of MQTT, Kafka, HTTP or storage. A panic in a handler is a broken
@@ -37,6 +38,7 @@ mod pattern;
 mod pending;
 mod per_ip;
 mod proxy;
+mod shared_limit;
 mod tls;
 
 pub use budget::{ByteBudget, ByteLease};
@@ -48,6 +50,7 @@ pub use pattern::Pattern;
 pub use pending::{PendingLimit, PendingLogin};
 pub use per_ip::IpLimit;
 pub use proxy::ProxyProtocol;
+pub use shared_limit::SharedLimit;
 pub use tls::{
     CertificateSubject, CertificateSummary, CertifiedName, ClientCertificate, OpensslClient,
     OpensslOptions, Password, PrincipalMapper, RejectedCertificate, RuleError, TicketKeys, Tls,

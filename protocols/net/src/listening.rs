@@ -15,12 +15,13 @@ use x509_parser::time::ASN1Time;
 
 use crate::{
     CertificateSummary, FileLimit, HandshakeQueue, IpLimit, NetError, PendingLimit, PendingLogin,
-    ProxyProtocol, TlsAcceptor,
+    ProxyProtocol, SharedLimit, TlsAcceptor,
     counted::Counted,
     handshakes::HandshakeGate,
     metrics::{ListenerMetrics, NetMetrics},
     pending::PendingQueue,
     per_ip::IpPermit,
+    shared_limit::Membership,
 };
 
 /// The first pause after an accept fails for lack of descriptors or memory. The pause doubles up to
@@ -95,6 +96,7 @@ pub struct Bound {
     on_rejected_certificate: CertificateCallback,
     pacer: Option<Pacer>,
     file_limit: Option<FileLimit>,
+    shared_limit: Option<SharedLimit>,
     handshakes: Option<(HandshakeQueue, AdmissionClass)>,
 }
 
@@ -127,6 +129,8 @@ pub(crate) struct ListenerShared {
     is_rejecting: std::sync::atomic::AtomicBool,
     /// The current connection limit, initially the one in `options`.
     connections_max: std::sync::atomic::AtomicUsize,
+    /// The connections that the listener may have beyond `connections_max`.
+    shared_limit: Option<Membership>,
     /// Drops the handlers that did not finish in time.
     abort: CancellationToken,
 }
@@ -198,6 +202,7 @@ impl Bound {
                 on_rejected_certificate: Box::new(|_, _| {}),
                 pacer: None,
                 file_limit: None,
+                shared_limit: None,
                 handshakes: None,
             })
         })
@@ -222,6 +227,11 @@ impl Bound {
         self.file_limit = limit.cloned();
     }
 
+    /// Lets the listener exceed its `connections_max` by what other listeners leave of `limit`.
+    pub fn share_limit(&mut self, limit: &SharedLimit) {
+        self.shared_limit = Some(limit.clone());
+    }
+
     /// Makes the listener's TLS handshakes wait in `queue`, with the claim of `class`.
     pub fn queue_handshakes(&mut self, queue: &HandshakeQueue, class: AdmissionClass) {
         self.handshakes = Some((queue.clone(), class));
@@ -236,13 +246,17 @@ impl Bound {
             on_rejected_certificate,
             pacer,
             file_limit,
+            shared_limit,
             handshakes,
         } = self;
         let name = options.name;
+        let connections = TaskTracker::new();
         let drain = CancellationToken::new();
         let cohorts = (0..COHORTS).map(|_| Arc::new(drain.child_token()).into());
         let shared = Arc::new(ListenerShared {
             connections_max: options.connections_max.into(),
+            shared_limit: shared_limit
+                .map(|limit| limit.join(&connections, options.connections_max)),
             pending: options
                 .pending_limit
                 .as_ref()
@@ -252,7 +266,7 @@ impl Bound {
             on_rejected_certificate,
             port: local_addr.port(),
             metrics: metrics.listener(name),
-            connections: TaskTracker::new(),
+            connections,
             accepting: TaskTracker::new(),
             stop: CancellationToken::new(),
             cohorts: cohorts.collect(),
@@ -440,8 +454,11 @@ impl ListenerShared {
     }
 
     fn connections_max(&self) -> usize {
-        let limit = &self.connections_max;
-        limit.load(std::sync::atomic::Ordering::Relaxed)
+        let own = self
+            .connections_max
+            .load(std::sync::atomic::Ordering::Relaxed);
+        let shared = self.shared_limit.as_ref().map_or(0, Membership::available);
+        own.saturating_add(shared)
     }
 
     /// Returns whether there is room for another connection, if necessary after evicting one that
@@ -580,12 +597,16 @@ impl Acceptor {
         let task = shared.connections.track_future(async move {
             let mut aborted = pin!(abort.cancelled());
             let mut seldom = Seldom::default();
-            poll_fn(
-                |task| match seldom.poll(task, |own| aborted.as_mut().poll(own)) {
-                    Some(Poll::Ready(())) => Poll::Ready(()),
-                    _ => served.as_mut().poll(task),
-                },
-            )
+            poll_fn(|task| {
+                let aborted = seldom.poll(task, |own| aborted.as_mut().poll(own));
+                // An aborted handler gets a last poll. On a busy node it may not have run since the
+                // drain began, and a client's last packets may be waiting.
+                let served = served.as_mut().poll(task);
+                if aborted == Some(Poll::Ready(())) {
+                    return Poll::Ready(());
+                }
+                served
+            })
             .await;
             drop(served);
             // These guards are captured, so they are also dropped if the task is dropped.

@@ -436,6 +436,40 @@ async fn the_oldest_connection_without_a_login_makes_room_at_either_limit() {
 }
 
 #[tokio::test]
+async fn listeners_share_the_connections_beyond_their_own_limits() {
+    let limit = SharedLimit::new(2);
+    let listen = async |world: &World| {
+        let options = ListenerOptions::new("mqtt", address(), 1);
+        let mut bound = Bound::bind(&world.env, options).await.expect("bind");
+        bound.share_limit(&limit);
+        bound.serve(&world.env, &world.metrics, echo())
+    };
+    let (first, second) = (World::new(), World::new());
+    let first_listening = listen(&first).await;
+    listen(&second).await;
+
+    // The first listener takes its own connection and both shared ones.
+    let mut clients = vec![first.connect(), first.connect(), first.connect()];
+    for client in &mut clients {
+        echoes(client).await;
+    }
+    assert!(is_closed(&mut first.connect()).await);
+
+    let mut own = second.connect();
+    echoes(&mut own).await;
+    assert!(is_closed(&mut second.connect()).await);
+
+    // A shared connection that closes makes room at the other listener.
+    clients.pop();
+    while first_listening.connections() > 2 {
+        tokio::task::yield_now().await;
+    }
+    let mut shared = second.connect();
+    echoes(&mut shared).await;
+    assert!(is_closed(&mut first.connect()).await);
+}
+
+#[tokio::test]
 async fn an_address_at_its_limit_does_not_keep_others_out() {
     let world = World::new();
     let options = ListenerOptions {
