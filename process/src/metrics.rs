@@ -1,11 +1,14 @@
 //! The operating system's statistics of this process, refreshed at every scrape.
 
-use std::sync::Arc;
+use std::{io, path::Path, sync::Arc};
 
 use mainstem_env::{Env, metric};
 use parking_lot::Mutex;
 use prometheus::{Counter, Gauge, IntGauge, Registry};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::{
+    fs::{PROC_SUPER_MAGIC, statfs},
+    process::{Resource, Rlimit, getrlimit, setrlimit},
+};
 
 use crate::memory::MemoryMetrics;
 
@@ -129,16 +132,16 @@ impl ProcessMetrics {
         self.uptime
             .set((self.env.now() - self.started).as_secs_f64());
         self.refresh_usage();
-        if let Ok(entries) = std::fs::read_dir("/proc/self/fd") {
+        if let Ok(count) = count_descriptors(Path::new("/proc/self/fd")) {
             self.open_files
-                .set(i64::try_from(entries.count()).unwrap_or(i64::MAX));
+                .set(i64::try_from(count).unwrap_or(i64::MAX));
         }
         self.standard.open_files.set(self.open_files.get());
         self.standard.resident.set(self.resident.get());
         self.standard.refresh();
     }
 
-    /// Refreshes only CPU time and memory, which is quick however many files are open.
+    /// Refreshes only CPU time and memory, which is quick on any kernel however many files are open.
     pub fn refresh_usage(&self) {
         if let Some(seconds) = cpu_seconds() {
             let cpu = self.cpu.lock();
@@ -200,6 +203,18 @@ impl StandardMetrics {
     }
 }
 
+/// Counts the descriptors in a process's `fd` directory. From Linux 6.2 on, the directory's size is
+/// that number. An older kernel reports 0 and needs a listing, whose cost grows with the connections.
+fn count_descriptors(directory: &Path) -> io::Result<u64> {
+    let size = std::fs::metadata(directory)?.len();
+    // An imitation of /proc, such as a sandbox may mount, has sizes with another meaning.
+    if size > 0 && statfs(directory)?.f_type == PROC_SUPER_MAGIC {
+        return Ok(size);
+    }
+
+    Ok(std::fs::read_dir(directory)?.count() as u64)
+}
+
 fn proc_file(path: &str) -> Option<String> {
     std::fs::read_to_string(path)
         .ok()
@@ -222,4 +237,37 @@ fn status_number(name: &str) -> Option<i64> {
     let status = proc_file("/proc/self/status")?;
     let rest = status.lines().find_map(|line| line.strip_prefix(name))?;
     rest.split_whitespace().next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn descriptors_are_counted_as_a_listing_finds_them() {
+        // Other tests open files in this process. The child opens none once it has answered.
+        let mut child = Command::new("cat")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("cat runs");
+        io::Write::write_all(child.stdin.as_mut().unwrap(), b"!").unwrap();
+        io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+
+        let directory = format!("/proc/{}/fd", child.id());
+        let listed = std::fs::read_dir(&directory).unwrap().count() as u64;
+        assert_eq!(count_descriptors(Path::new(&directory)).unwrap(), listed);
+        child.wait().unwrap();
+    }
+
+    #[test]
+    fn a_directory_whose_size_is_no_count_is_listed() {
+        // The first has the size 0, as `fd` has on an older kernel. The second is not in /proc.
+        for directory in ["/proc/self/ns", env!("CARGO_MANIFEST_DIR")] {
+            let listed = std::fs::read_dir(directory).unwrap().count() as u64;
+            assert_eq!(count_descriptors(Path::new(directory)).unwrap(), listed);
+        }
+    }
 }
