@@ -330,6 +330,18 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     // Whole-binary tests know the product from outside only.
     ("mainstem-tests", &[]),
+    // A whole node is measured with devices in its own process.
+    (
+        "mainstem-devices-bench",
+        &[
+            "mainstem",
+            "mainstem-env",
+            "mainstem-config",
+            "mainstem-metadata",
+            "mainstem-process",
+            "mainstem-admin-api",
+        ],
+    ),
     // The log by itself is measured without metadata, protocols and RocksDB.
     (
         "mainstem-log-bench",

@@ -1,0 +1,1 @@
+"""A million connected devices on one node, over in-memory connections."""
