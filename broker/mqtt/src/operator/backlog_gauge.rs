@@ -70,11 +70,14 @@ impl<'a> BacklogScan<'a> {
     }
 
     async fn longest_online(&mut self) -> i64 {
-        for entry in self.admin.sessions.all_online() {
-            let is_online = entry.state.lock().is_online();
-            if is_online {
-                self.measure(&entry).await;
+        for entries in self.admin.sessions.entries.runs() {
+            for entry in entries {
+                let is_online = entry.state.lock().is_online();
+                if is_online {
+                    self.measure(&entry).await;
+                }
             }
+            self.pacer.rest().await;
         }
         self.longest
     }

@@ -7,6 +7,7 @@
 
 mod revoke;
 mod rule_changes;
+mod sweeps;
 
 use std::{ops::Bound, sync::Arc, time::Duration};
 
@@ -16,6 +17,7 @@ use mainstem_record::PartitionIndex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use self::sweeps::sweep_pause;
 use super::{
     claims::Claims,
     lifecycle::SessionLifecycle,
@@ -30,7 +32,7 @@ use super::{
     subscriptions::Subscriptions,
 };
 use crate::{
-    limits::{ADOPT_INTERVAL, ADOPTIONS_AT_ONCE, SWEEP_INTERVAL},
+    limits::{ADOPT_INTERVAL, ADOPTIONS_AT_ONCE},
     rules::Rules,
 };
 
@@ -149,19 +151,25 @@ impl Keeper {
     async fn attend_all(self: &Arc<Self>) {
         let mut changes = self.core.metadata.changes();
         let mut seen = None;
-        let mut swept = Duration::ZERO;
+        let mut changed_at = Duration::ZERO;
+        let mut sweep_due_at = Duration::ZERO;
         loop {
             changes.borrow_and_update();
             let cluster_view = Some(self.sessions.cluster_view());
             let now = self.core.env.now();
             let has_changed = cluster_view != seen;
+            if has_changed {
+                changed_at = now;
+            }
+
             // An owner's last records may arrive after the owner was found to be gone, so sweep
             // periodically.
-            let sweeps = has_changed || now >= swept + SWEEP_INTERVAL;
+            let sweeps = has_changed || now >= sweep_due_at;
             let earliest = if sweeps { ALWAYS } else { ALWAYS + 1 };
             if sweeps {
                 let is_done = self.register_all(self.sessions.unclaimed()).await;
-                (seen, swept) = (cluster_view.filter(|_| is_done), now);
+                seen = cluster_view.filter(|_| is_done);
+                sweep_due_at = now + sweep_pause(now - changed_at, self.sessions.stored_online());
             }
             for part in self.sessions.owners.parts() {
                 if !self.attend(part, earliest..=self.core.env.wall_ms()).await {

@@ -101,6 +101,12 @@ impl Sessions {
         self.owners.parts().iter().map(count).sum()
     }
 
+    /// Returns the number of the cluster's sessions that are not stored as offline.
+    pub(crate) fn stored_online(&self) -> usize {
+        let parts = self.owners.parts().iter();
+        parts.map(|part| part.known.lock().table.online()).sum()
+    }
+
     /// Returns the decoded records of a client's offline session, if this node is responsible for
     /// the session and the session needs no state in memory.
     pub(crate) fn parked(&self, client: &str) -> Option<ReplayedSession> {

@@ -181,6 +181,11 @@ impl SessionTable {
         self.offline.iter().map(|(owner, count)| (*owner, *count))
     }
 
+    /// Returns the number of sessions in this partition that are not stored as offline.
+    pub(crate) fn online(&self) -> usize {
+        self.sessions.len() - self.offline.values().sum::<usize>()
+    }
+
     /// Passes each stored record of a client's session to `each`, with shared offset vectors
     /// expanded. `each` returns whether it could decode the record. Returns the number of records
     /// that were not fully decoded.
