@@ -23,6 +23,7 @@
 
 mod census;
 mod heartbeat;
+mod in_flight;
 mod metrics;
 mod moves;
 mod party;
@@ -35,7 +36,7 @@ mod term;
 mod tests;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -59,6 +60,7 @@ pub use self::{
 };
 use self::{
     heartbeat::LivenessService,
+    in_flight::InFlight,
     metrics::{Metrics, Sidelines},
     party::{Parties, SealService},
     suspects::Suspects,
@@ -79,9 +81,6 @@ const BUSY_PAUSE: Duration = Duration::from_millis(50);
 const IDLE_PAUSE: Duration = Duration::from_millis(250);
 /// The same pause on a cluster's only node, where no session can end.
 const ALONE_PAUSE: Duration = Duration::from_secs(1);
-/// The maximum number of requests in flight to one broker. A request beyond the limit is dropped,
-/// and a later tick repeats it.
-const QUESTIONS_MAX: usize = 16;
 /// The interval between updates of the metrics.
 const SHOWN_EVERY: Duration = Duration::from_millis(250);
 /// The interval between warnings about waiting seals.
@@ -149,8 +148,7 @@ struct ControllerInner {
     heartbeats: AtomicU64,
     /// Requests the next heartbeat at once.
     heartbeat_now: Notify,
-    /// The number of requests in flight to each broker.
-    asked: Mutex<BTreeMap<Member, usize>>,
+    in_flight: Mutex<InFlight>,
     /// Held while surplus copies are verified and released.
     releasing: Arc<tokio::sync::Mutex<()>>,
     stop: CancellationToken,
@@ -193,7 +191,7 @@ impl Controller {
             announced_max: AtomicU64::new(0),
             heartbeats: AtomicU64::new(0),
             heartbeat_now: Notify::new(),
-            asked: Mutex::default(),
+            in_flight: Mutex::default(),
             releasing: Arc::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
@@ -461,25 +459,15 @@ impl ControllerInner {
         }
     }
 
-    fn ask(self: &Arc<Self>, number: u64, to: Member, question: SealQuestion) {
-        {
-            let mut asked = self.asked.lock();
-            let count = asked.entry(to).or_default();
-            if *count >= QUESTIONS_MAX {
-                return;
-            }
-            *count += 1;
-        }
+    fn ask(self: &Arc<Self>, number: u64, to: Member, mut question: SealQuestion) {
+        let Some(request) = self.in_flight.lock().begin(to, &mut question) else {
+            return;
+        };
+
         let inner = Arc::clone(self);
         self.spawn("controller-asks", async move {
             let answer = inner.parties.ask(to, question).await;
-            {
-                let mut asked = inner.asked.lock();
-                if let Some(count) = asked.get_mut(&to) {
-                    *count -= 1;
-                }
-                asked.retain(|_, count| *count > 0);
-            }
+            inner.in_flight.lock().end(&request);
             if let Some(answer) = answer {
                 inner.in_term(number, |term, now| term.answered(answer, now));
             }

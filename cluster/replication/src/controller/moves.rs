@@ -3,12 +3,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 
 use mainstem_metadata::{
-    AssignmentAction, AssignmentChange, BeginSeal, Command, DiskFault, FeatureLevel, Image,
+    AssignmentAction, AssignmentChange, BeginSeal, Broker, Command, DiskFault, FeatureLevel, Image,
     PartitionRecord, SealReason, SegmentRecord, SegmentState, Sideline, Topic,
 };
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
@@ -25,6 +24,9 @@ use crate::{
 
 /// The maximum number of roll orders in one heartbeat answer.
 const ROLLS_PER_ANSWER: usize = 256;
+/// The maximum number of repairs that one check plans for one leader. The next check plans anew, and
+/// the leader's heartbeats fetch fewer than these until then.
+const REPAIRS_PER_LEADER: usize = 4 * ROLLS_PER_ANSWER;
 /// The maximum number of entries in one command.
 const CHANGES_PER_COMMAND: usize = 512;
 /// The pause between two checks.
@@ -69,10 +71,25 @@ pub(crate) struct Moves {
     /// The segments whose roll order was delivered and that are still open, with the time of
     /// delivery.
     ordered: BTreeMap<PartitionId, (SegmentId, Duration)>,
-    /// The image and the overdue brokers of the last check, if that check found no segment to seal
-    /// or repair. The segments are not searched again until those or the healthy brokers change.
-    in_order: Option<(Arc<Image>, BTreeSet<BrokerId>)>,
+    /// The conditions under which all partitions were last checked. `None` if the next check must
+    /// visit all of them.
+    checked_under: Option<Conditions>,
+    /// The partitions that have changed since the last check, or for which that check found work.
+    unchecked: BTreeSet<PartitionId>,
+    /// The version of the image that the last plan found balanced, under the same conditions.
+    balanced_image: Option<u64>,
 }
+
+/// All that a partition's placement is judged by, besides the partition and the healthy brokers.
+#[derive(PartialEq)]
+struct Conditions {
+    brokers: Vec<Broker>,
+    feature_level: FeatureLevel,
+    overdue: BTreeSet<BrokerId>,
+}
+
+/// A partition that a check visits.
+type Checked<'a> = (PartitionId, &'a Topic, &'a PartitionRecord);
 
 // === impl Moves ===
 
@@ -87,8 +104,15 @@ impl Moves {
             is_filling: false,
             rolls: BTreeMap::new(),
             ordered: BTreeMap::new(),
-            in_order: None,
+            checked_under: None,
+            unchecked: BTreeSet::new(),
+            balanced_image: None,
         }
+    }
+
+    /// Marks a partition whose record has changed for the next check.
+    pub(crate) fn changed(&mut self, id: PartitionId) {
+        self.unchecked.insert(id);
     }
 
     /// Checks the open segments if a check is due, and returns the commands to propose. The
@@ -96,14 +120,14 @@ impl Moves {
     /// others.
     pub(crate) fn look(
         &mut self,
-        image: &Arc<Image>,
+        image: &Image,
         brokers: &BrokerStates<'_>,
         now: Duration,
     ) -> Vec<Command> {
         if !self.healthy.iter().eq(brokers.healthy.keys()) {
             self.healthy = brokers.healthy.keys().copied().collect();
             self.settled = now;
-            self.in_order = None;
+            self.checked_under = None;
             let holders = brokers.healthy.values().filter(|load| load.replicas > 0);
             self.is_filling = (FILLING_HOLDERS_MIN..self.healthy.len()).contains(&holders.count());
         }
@@ -140,37 +164,73 @@ impl Moves {
     /// Returns the commands that seal segments, and orders the rolls of misplaced segments.
     fn find_repairs(
         &mut self,
-        image: &Arc<Image>,
+        image: &Image,
         brokers: &BrokerStates<'_>,
         not_rolled: &BTreeSet<PartitionId>,
         now: Duration,
     ) -> Vec<Command> {
-        let is_unchanged = self.in_order.as_ref().is_some_and(|(known, overdue)| {
-            Arc::ptr_eq(known, image) && *overdue == brokers.overdue
-        });
-        if is_unchanged && not_rolled.is_empty() {
-            return Vec::new();
+        self.unchecked.extend(not_rolled);
+        let partitions = self.take_unchecked(image, brokers);
+
+        let mut seals = stranded(image, &partitions, brokers.healthy);
+        seals.extend(held_up_by_faults(
+            image,
+            &partitions,
+            brokers.healthy,
+            not_rolled,
+        ));
+        // A proposal may be lost.
+        self.unchecked
+            .extend(seals.iter().map(|seal| seal.partition));
+
+        if now >= self.settled.saturating_add(SETTLED_AFTER) {
+            self.order_repairs(image, &partitions, brokers);
+        } else {
+            self.checked_under = None;
         }
-        let mut seals = stranded(image, brokers.healthy);
-        seals.extend(held_up_by_faults(image, brokers.healthy, not_rolled));
-        let seals = seals.chunks(CHANGES_PER_COMMAND);
-        let commands: Vec<Command> = seals
+
+        seals
+            .chunks(CHANGES_PER_COMMAND)
             .map(|seals| Command::BeginSeal {
                 seals: seals.to_vec(),
                 reason: SealReason::Requested,
             })
-            .collect();
-        let is_settled = now >= self.settled.saturating_add(SETTLED_AFTER);
-        if is_settled {
-            self.order_repairs(image, brokers);
-        }
-        let is_in_order =
-            is_settled && commands.is_empty() && self.rolls.is_empty() && self.ordered.is_empty();
-        self.in_order = is_in_order.then(|| (Arc::clone(image), brokers.overdue.clone()));
-        commands
+            .collect()
     }
 
-    fn order_repairs(&mut self, image: &Image, brokers: &BrokerStates<'_>) {
+    /// Returns the partitions that this check must visit, which are all of them if the conditions
+    /// have changed.
+    pub(super) fn take_unchecked<'a>(
+        &mut self,
+        image: &'a Image,
+        brokers: &BrokerStates<'_>,
+    ) -> Vec<Checked<'a>> {
+        let ids = std::mem::take(&mut self.unchecked);
+        let conditions = Some(Conditions {
+            brokers: image.brokers.values().cloned().collect(),
+            feature_level: image.feature_level,
+            overdue: brokers.overdue.clone(),
+        });
+
+        if self.checked_under != conditions {
+            self.checked_under = conditions;
+            self.balanced_image = None;
+            return image.partitions().collect();
+        }
+
+        let find = |id: PartitionId| {
+            let topic = image.topic_by_id(id.topic)?;
+            Some((id, &**topic, &**image.partition(id)?))
+        };
+        ids.into_iter().filter_map(find).collect()
+    }
+
+    fn order_repairs(
+        &mut self,
+        image: &Image,
+        partitions: &[Checked<'_>],
+        brokers: &BrokerStates<'_>,
+    ) {
         let mut loads = brokers.healthy.clone();
         let healthy: BTreeSet<BrokerId> = loads.keys().map(|member| member.broker).collect();
         let sound: BTreeSet<BrokerId> = sound(brokers.healthy).collect();
@@ -180,7 +240,7 @@ impl Moves {
             healthy,
             overdue: &brokers.overdue,
         });
-        for (id, topic, record) in image.partitions() {
+        for &(id, topic, record) in partitions {
             // A roll begins with an fsync on the leader, and ends with a next leader that must reach
             // this one.
             let can_roll = |segment: &&SegmentRecord| {
@@ -200,6 +260,18 @@ impl Moves {
             if !fit.is_misplaced(topic, record, open) {
                 continue;
             }
+
+            // A partition is checked until it has moved.
+            self.unchecked.insert(id);
+            // A broker that is still opening its partitions follows none, and would hold up the
+            // next segment's commits.
+            if !brokers.are_ready && open.replicas.iter().all(|broker| sound.contains(broker)) {
+                continue;
+            }
+            if self.rolls.get(&open.leader).map_or(0, BTreeMap::len) >= REPAIRS_PER_LEADER {
+                continue;
+            }
+
             let ask = Ask {
                 replicas: record.replication_factor(topic),
                 min_insync: open.min_insync_count(),
@@ -229,6 +301,11 @@ impl Moves {
         brokers: &BrokerStates<'_>,
         now: Duration,
     ) -> Vec<Command> {
+        if self.balanced_image == Some(image.version) {
+            self.balanced = now;
+            return Vec::new();
+        }
+
         let healthy: Vec<BrokerId> = sound(brokers.healthy).collect();
         // A plan that leaves out a broker that is about to return would be undone after the return.
         let mut staying = image.brokers.values().filter(|broker| broker.stays());
@@ -260,6 +337,7 @@ impl Moves {
         match self.rolls.values().map(BTreeMap::len).sum::<usize>() {
             0 => {
                 self.balanced = now;
+                self.balanced_image = Some(image.version);
                 self.is_filling = false;
             }
             partitions => tracing::info!(partitions, "rebalancing partitions"),
@@ -313,8 +391,8 @@ fn has_placed_orders(image: &Image) -> bool {
 
 /// Returns seals for the segments that their leaders may not roll, and that other brokers could
 /// continue.
-fn stranded(image: &Image, healthy: &Healthy) -> Vec<BeginSeal> {
-    let seals = image.partitions().filter_map(|(partition, _, record)| {
+fn stranded(image: &Image, partitions: &[Checked<'_>], healthy: &Healthy) -> Vec<BeginSeal> {
+    let seals = partitions.iter().filter_map(|&(partition, _, record)| {
         let open = record.active()?;
         // This cheap check excludes nearly all segments. Only live members count, because a leader
         // that had not heard of a fence may have added the fenced broker again.
@@ -335,6 +413,7 @@ fn stranded(image: &Image, healthy: &Healthy) -> Vec<BeginSeal> {
 /// only if its partition is in `not_rolled`.
 fn held_up_by_faults(
     image: &Image,
+    partitions: &[Checked<'_>],
     healthy: &Healthy,
     not_rolled: &BTreeSet<PartitionId>,
 ) -> Vec<BeginSeal> {
@@ -346,7 +425,7 @@ fn held_up_by_faults(
             .get(*member)
             .is_some_and(|load| !load.has_disk_fault)
     };
-    let seals = image.partitions().filter_map(|(partition, _, record)| {
+    let seals = partitions.iter().filter_map(|&(partition, _, record)| {
         let open = record.active()?;
         let sound = open.isr.iter().filter(is_sound).count();
         // A leader removes a sidelined follower itself, if enough others are in sync.

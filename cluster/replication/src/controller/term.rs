@@ -180,6 +180,7 @@ impl Term {
             let over = self.seals.image(image, id, now);
             self.sealed.extend(over);
             self.surplus.changed(id);
+            self.moves.changed(id);
         }
     }
 

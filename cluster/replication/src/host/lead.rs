@@ -1,6 +1,6 @@
 //! Performs the effects of the leaders' state machines, and drives their timers.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use mainstem_metadata::{BeginSeal, Broker, Image};
 use mainstem_record::{Member, PartitionId};
@@ -137,26 +137,42 @@ impl Host {
     }
 
     /// Ticks all state machines that have deadlines. Sleeps while there are none.
+    ///
+    /// A leader at rest must still add a follower that is live again, and remove one that has a
+    /// fault. So it is ticked once whenever the brokers change, and during a fault also whenever its
+    /// partition changes.
     pub(super) async fn tick(&self) {
         let mut images = self.metadata().changes();
+        let reconciled = self.watch();
+        let mut changed = BTreeSet::new();
+        let mut brokers = self.image().brokers.clone();
+
         loop {
             images.borrow_and_update();
+            changed.append(&mut reconciled.take());
             let image = self.image();
+
             let mut ids = self.inner.ticking.lock().clone();
-            // A leader at rest also removes a follower that has a fault.
-            if image.brokers.values().any(Broker::has_fault) {
+            if image.brokers != brokers {
+                brokers = image.brokers.clone();
                 let all = self.all();
                 let leading = all.iter().filter(|hosted| hosted.state.lock().is_watched());
                 ids.extend(leading.map(|hosted| hosted.id()));
+            } else if image.brokers.values().any(Broker::has_fault) {
+                ids.append(&mut changed);
             }
+            changed.clear();
+
             if ids.is_empty() {
                 tokio::select! {
                     biased;
                     () = self.inner.ticks.notified() => {}
                     Ok(()) = images.changed() => {}
+                    next = reconciled.next() => changed = next,
                 }
                 continue;
             }
+
             for id in ids {
                 self.tick_one(id, &image);
                 self.remove_ticking_if_at_rest(id);

@@ -66,7 +66,7 @@ use mainstem_metadata::{Image, IncarnationFile, Metadata};
 use mainstem_record::{Member, PartitionId, PartitionName, SegmentId};
 use parking_lot::Mutex;
 use rustc_hash::FxBuildHasher;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 pub(crate) use self::{
@@ -77,7 +77,7 @@ pub(crate) use self::{
     proposals::Proposals,
     register::Registration,
 };
-use self::{failed::Backoff, reconcile::ReconcileQueue, roll::HandOverHook};
+use self::{failed::Backoff, lag::LedSegments, reconcile::ReconcileQueue, roll::HandOverHook};
 pub use self::{lag::Lag, roll::RollError};
 use crate::{
     Policies,
@@ -119,6 +119,8 @@ struct HostInner {
     timers: Timers,
     /// A lock that is held while a partition is rolled at the log's request.
     rolling: tokio::sync::Mutex<()>,
+    /// The places for the rolls that the controller has ordered.
+    ordered_rolls: Semaphore,
     /// The hook that runs before a roll moves a leadership to another broker.
     before_hand_over: OnceLock<HandOverHook>,
     /// The delay before a roll replaces a stalled follower.
@@ -154,6 +156,7 @@ struct HostInner {
     /// The partitions whose state machines have deadlines.
     ticking: Mutex<BTreeSet<PartitionId>>,
     ticks: Notify,
+    led_segments: Mutex<LedSegments>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -175,6 +178,7 @@ impl Host {
             placer: parts.placer,
             timers: timers(config),
             rolling: tokio::sync::Mutex::default(),
+            ordered_rolls: Semaphore::new(roll::ORDERED_ROLLS_MAX),
             before_hand_over: OnceLock::new(),
             seal_backoff: Duration::from_millis(config.cluster.segment_seal_backoff_ms),
             hosted: DashMap::default(),
@@ -194,6 +198,7 @@ impl Host {
             moved: Arc::default(),
             ticking: Mutex::default(),
             ticks: Notify::new(),
+            led_segments: Mutex::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
         };
@@ -256,10 +261,10 @@ impl Host {
             .inner
             .hosted
             .iter()
-            .map(|entry| entry.value().clone())
+            .map(|entry| (*entry.key(), entry.value().clone()))
             .collect();
-        all.sort_unstable_by_key(|hosted| hosted.id());
-        all
+        all.sort_unstable_by_key(|(id, _)| *id);
+        all.into_iter().map(|(_, hosted)| hosted).collect()
     }
 
     /// Subscribes to the partitions that are opened or closed, or change their segment, role or

@@ -66,7 +66,7 @@ impl Party for LocalParty {
                 leader: order.leader,
                 ..Succession::default()
             };
-            if let Err(error) = host.roll_synced(partition, segment, &succession).await {
+            if let Err(error) = host.roll_as_ordered(partition, segment, &succession).await {
                 tracing::info!(
                     partition = %host.partition_name(partition), %error,
                     "failed to roll segment as requested by the controller"

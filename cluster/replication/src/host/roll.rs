@@ -27,6 +27,13 @@ use crate::machine::{
 /// The maximum number of seals in one command.
 const SEALS_MAX: usize = 256;
 
+/// The maximum number of rolls that run at once on the controller's orders. Orders keep arriving
+/// while the disks or the metadata are slow. Without a limit, thousands of segments would be frozen
+/// together until they time out and lose their leader.
+pub(super) const ORDERED_ROLLS_MAX: usize = 128;
+/// The time that an ordered roll waits for a place. The controller then repeats the order.
+const ORDERED_WAIT_MAX: Duration = Duration::from_secs(5);
+
 /// The time that a roll waits for another roll to finish.
 const ALONE_MAX: Duration = Duration::from_millis(100);
 
@@ -147,6 +154,20 @@ impl Host {
         let _alone = env.timeout(ALONE_MAX, self.inner.rolling.lock()).await;
         hosted.log().sync().await?;
         self.roll(id, segment).await
+    }
+
+    /// Rolls a segment on the controller's order, as one of at most [`ORDERED_ROLLS_MAX`].
+    pub(super) async fn roll_as_ordered(
+        &self,
+        id: PartitionId,
+        segment: SegmentId,
+        succession: &Succession,
+    ) -> Result<(), RollError> {
+        let place = self.inner.ordered_rolls.acquire();
+        let Ok(_place) = self.inner.env.timeout(ORDERED_WAIT_MAX, place).await else {
+            return Err(RollError::TooLate);
+        };
+        self.roll_synced(id, segment, succession).await
     }
 
     /// Like [`Host::roll_to`], but first syncs most of the segment while appends continue.

@@ -1,5 +1,6 @@
 //! The controller: what a term decides, and the shell around it.
 
+mod moves;
 mod shell;
 mod term;
 mod world;

@@ -39,6 +39,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 struct Logs {
     leos: BTreeMap<(BrokerId, SegmentId), i64>,
     certificates: BTreeMap<(Member, SegmentId), i64>,
+    /// The time that a broker takes for a request.
+    answer_delay: Duration,
+    fence_orders: usize,
 }
 
 /// A broker that answers from [`Logs`].
@@ -137,6 +140,7 @@ impl Party for Broker {
     fn answer(&self, question: SealQuestion) -> BoxFuture<'_, SealAnswer> {
         let answer = match question {
             SealQuestion::Fence { orders, .. } => {
+                self.logs.lock().fence_orders += orders.len();
                 let answers = orders.iter();
                 let answers = answers.map(|it| self.answer_one(it.partition, it.segment, None));
                 SealAnswer::Fenced {
@@ -169,7 +173,14 @@ impl Party for Broker {
                 }
             }
         };
-        Box::pin(std::future::ready(answer))
+
+        let delay = self.logs.lock().answer_delay;
+        Box::pin(async move {
+            if !delay.is_zero() {
+                self.env.sleep(delay).await;
+            }
+            answer
+        })
     }
 
     fn roll(&self, order: RollOrder) {
@@ -474,6 +485,38 @@ fn a_killed_broker_is_replaced_in_well_under_two_seconds() {
             }
         });
     }
+}
+
+#[test]
+fn a_slow_broker_is_asked_once_to_fence_each_segment() {
+    run(0, |world| async move {
+        let cluster = Cluster::start(world).await;
+        let victim = other_than(cluster.metadata_leader().await);
+        cluster.logs.lock().answer_delay = ms(900);
+
+        cluster.process(victim).end();
+        cluster.until_led_without(victim).await;
+
+        // The victim has led a third of the partitions, and two replicas of each are left.
+        let expected = usize::try_from(2 * PARTITIONS / NODES).expect("positive");
+        assert_eq!(cluster.logs.lock().fence_orders, expected);
+    });
+}
+
+#[test]
+fn a_request_that_times_out_is_repeated() {
+    run(0, |world| async move {
+        let cluster = Cluster::start(world).await;
+        let victim = other_than(cluster.metadata_leader().await);
+        cluster.logs.lock().answer_delay = 2 * PATIENCE;
+
+        cluster.process(victim).end();
+        cluster.env.sleep(ms(4_000)).await;
+        assert_ne!(cluster.logs.lock().fence_orders, 0);
+
+        cluster.logs.lock().answer_delay = Duration::ZERO;
+        cluster.until_led_without(victim).await;
+    });
 }
 
 #[test]

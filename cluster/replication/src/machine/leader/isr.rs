@@ -48,23 +48,23 @@ impl Leader {
     }
 
     /// Returns whether [`Leader::tick`] has nothing to do until the next input, however much time
-    /// passes. Every record is then committed, and every known follower is a verified ISR member.
+    /// passes. Every record is then committed, and every known follower is a verified ISR member or
+    /// was not live at the last tick. So a change of the brokers requires a tick too.
     pub(crate) fn is_at_rest(&self) -> bool {
         let image = &self.image;
         let is_in_sync = |member: &Member| {
             self.leo_of(*member) >= self.ends.log_end && !image.unverified.contains(&member.broker)
         };
-        let is_member = |(broker, progress): (&BrokerId, &Progress)| {
-            image
-                .isr
-                .contains(&Member::new(*broker, progress.incarnation))
+        let is_settled = |(broker, progress): (&BrokerId, &Progress)| {
+            let member = Member::new(*broker, progress.incarnation);
+            progress.is_barred || image.isr.contains(&member)
         };
         self.stopped
             || (self.hw >= self.ends.log_end
                 && self.pending.is_none()
                 && self.freeze.is_none()
                 && image.isr.iter().all(is_in_sync)
-                && self.followers.iter().all(is_member))
+                && self.followers.iter().all(is_settled))
     }
 
     /// Proposes an ISR without `member` (R16). Does nothing while another proposal (R15) or a seal

@@ -88,6 +88,9 @@ struct Progress {
     /// A past log end and its time. Once the follower has acknowledged that offset, it counts as
     /// caught up at that time.
     mark: (Offset, Duration),
+    /// True if the last tick found that the follower may not join the ISR, for example because it is
+    /// fenced.
+    is_barred: bool,
 }
 
 /// The leader of one segment.
@@ -282,6 +285,7 @@ impl Leader {
             moved: now,
             caught_up: self.began,
             mark: (log_end, now),
+            is_barred: false,
         };
         let Some(mut progress) = known else {
             self.followers.insert(follower.broker, fresh);
@@ -331,6 +335,9 @@ impl Leader {
         }
         self.image = image.clone();
         self.pending = None;
+        for progress in self.followers.values_mut() {
+            progress.is_barred = false;
+        }
         // This broker still leads at a newer version, so a pending SealAndOpen can no longer be
         // applied (R30).
         let thawed = self.freeze.take().map(|_| LeaderEffect::Thawed);
@@ -353,6 +360,10 @@ impl Leader {
         if self.stopped {
             return Vec::new();
         }
+        for (broker, progress) in &mut self.followers {
+            progress.is_barred = !is_live(Member::new(*broker, progress.incarnation));
+        }
+
         let was_frozen = self.freeze.is_some();
         let mut effects = self.repeat_seal(now);
         effects.extend(self.repeat_proposal(now));

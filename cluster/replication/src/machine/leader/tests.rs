@@ -85,6 +85,24 @@ fn a_leader_rests_only_while_no_tick_can_have_an_effect() {
 }
 
 #[test]
+fn a_leader_rests_while_a_former_member_is_not_live() {
+    let mut leader = leader(&[1, 2]);
+    ack(&mut leader, 3, 0, ms(1));
+    assert_eq!(leader.tick(ms(2), |other| other != member(3)), []);
+    assert!(leader.is_at_rest());
+
+    leader.wrote(ends(5), ms(3));
+    assert!(!leader.is_at_rest(), "the member may begin to lag");
+    ack(&mut leader, 2, 5, ms(4));
+    assert!(leader.is_at_rest());
+
+    assert_eq!(leader.tick(ms(5), everybody), []);
+    assert!(!leader.is_at_rest(), "the follower may catch up");
+    ack(&mut leader, 3, 5, ms(6));
+    assert_eq!(leader.tick(ms(7), everybody).len(), 1);
+}
+
+#[test]
 fn the_watermark_needs_every_member_and_those_that_are_proposed() {
     let mut leader = leader(&[1, 2]);
     assert_eq!(leader.wrote(ends(5), ms(1)), []);

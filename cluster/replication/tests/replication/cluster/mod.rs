@@ -3,6 +3,7 @@
 mod compaction;
 mod failed_replica;
 mod late_copy;
+mod many_partitions;
 mod node;
 
 use std::{collections::BTreeMap, time::Duration};
