@@ -24,8 +24,8 @@ use crate::{
     topics::{NewTopic, REPLICAS_USUAL, Replicas, TopicError},
 };
 
-/// The segment size of internal topics, in bytes. An open segment is not compacted and must be
-/// replayed at a start, so the size is smaller than that of other topics (Kafka: 100 MiB).
+/// The largest segment size of internal topics, in bytes (Kafka: 100 MiB). The cleaner rolls a
+/// partition with less live state earlier.
 const SEGMENT_BYTES: u64 = 32 << 20;
 
 /// The time that the creation of an internal topic waits for the cluster's initial brokers.

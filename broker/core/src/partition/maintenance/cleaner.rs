@@ -19,7 +19,8 @@ use mainstem_record::{Member, Offset, PartitionId, SegmentId};
 use mainstem_replication::TooFewCopies;
 
 use super::{
-    Maintenance, age_ms, dated, disk_share::DiskShare, metrics::CleanerMetrics, repack::Repacker,
+    Maintenance, age_ms, dated, disk_share::DiskShare, metrics::CleanerMetrics, outgrown,
+    repack::Repacker,
 };
 
 /// The first and the longest pause of a partition after a compaction without a result. Such a
@@ -66,6 +67,8 @@ pub(super) struct Cleaner {
     uncleanable: HashMap<PartitionId, Option<SegmentId>>,
     /// The partitions whose last compactions had no result.
     postponed: HashMap<PartitionId, Postponed>,
+    /// The time before which no internal topic is rolled early.
+    next_roll_check: Duration,
 }
 
 /// The backoff of a partition whose compaction is postponed.
@@ -107,6 +110,7 @@ impl Cleaner {
             share,
             uncleanable: HashMap::new(),
             postponed: HashMap::new(),
+            next_roll_check: Duration::ZERO,
         }
     }
 
@@ -126,10 +130,12 @@ impl Cleaner {
         }
     }
 
-    /// Performs the due trims, then compacts the partition with the greatest need. Returns false if
-    /// no partition needs compaction, or if the compaction failed.
+    /// Performs the due trims and rolls, then compacts the partition with the greatest need. Returns
+    /// false if no partition needs compaction, or if the compaction failed.
     pub(super) async fn round(&mut self) -> bool {
         self.trim_all().await;
+        self.roll_outgrown().await;
+
         let Some(candidate) = self.choose().await else {
             return false;
         };
@@ -156,6 +162,14 @@ impl Cleaner {
                 self.postpone(id);
                 false
             }
+        }
+    }
+
+    async fn roll_outgrown(&mut self) {
+        let env = &self.maintenance.node.env;
+        if env.now() >= self.next_roll_check {
+            self.maintenance.roll_outgrown().await;
+            self.next_roll_check = env.now() + outgrown::CHECK_INTERVAL_MIN;
         }
     }
 

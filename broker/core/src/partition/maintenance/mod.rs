@@ -8,6 +8,7 @@ mod cleaner;
 pub mod disk_share;
 mod growth;
 mod metrics;
+mod outgrown;
 pub(crate) mod repack;
 mod retention;
 pub(crate) mod spans;

@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use mainstem_log::{Ack, Append, AppendError, CompactOptions, Partition, Read, ReadError};
 use mainstem_metadata::{Command, ReplacementSegment};
 use mainstem_record::{
-    Batches, EncodedRecord, Offset, PartitionId, ProducerEpoch, ProducerId, TimestampMs, records,
+    Batches, EncodedRecord, Offset, PartitionId, PartitionIndex, ProducerEpoch, ProducerId,
+    TimestampMs, records,
 };
 
 use super::{
@@ -20,6 +21,7 @@ use crate::{
         Core,
         tests::{active, assert_same_chain, start, start_with_cache},
     },
+    internal_topics::SESSIONS,
     transaction::TransactionMarker,
 };
 
@@ -133,6 +135,52 @@ async fn dirty_partition_is_compacted_and_merged_and_metadata_knows() {
         (5, "c".to_owned(), value("5")),
     ];
     assert_eq!(left, expected);
+}
+
+/// Overwrites one key of an internal topic with 200 KB of values, of which the last is `last`.
+async fn overwrite(partition: &Partition, last: &str) {
+    for _ in 0..20 {
+        put(partition, "position", Some(&"x".repeat(10_000)), 5).await;
+    }
+    put(partition, "position", Some(last), 5).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_internal_topic_shrinks_to_its_live_state_and_keeps_its_configs_and_tombstones() {
+    let (core, user_id, user_partition) = start().await;
+    configure(&core, user_id, &[("cleanup.policy", "compact")]).await;
+    let topic = InternalTopic::open(&core, SESSIONS, 1)
+        .await
+        .expect("created");
+    let id = topic.partition_id(PartitionIndex(0));
+    let partition = core.partition(id).expect("open");
+    let configs = || core.image().topic(SESSIONS).expect("known").configs.clone();
+    let created_with = configs();
+
+    put(&partition, "ended", Some("claim"), 5).await;
+    put(&partition, "ended", None, 5).await;
+    overwrite(&partition, "newest").await;
+    overwrite(&user_partition, "newest").await;
+
+    // The node's own cleaner may be at work too, so only the outcome counts.
+    let deadline = core.env.now() + Duration::from_secs(20);
+    while partition.size_bytes() > 1000 {
+        assert!(core.env.now() < deadline, "the history stays");
+        cleaner(&core).round().await;
+        core.env.sleep(Duration::from_millis(10)).await;
+    }
+    let live = vec![
+        (1, "ended".to_owned(), None),
+        (22, "position".to_owned(), Some("newest".to_owned())),
+    ];
+    assert_eq!(all(&partition).await, live);
+    assert_eq!(configs(), created_with);
+    assert_eq!(user_partition.segment_count(), 1, "a client's topic");
+
+    let open = active(&core, id);
+    put(&partition, "position", Some("later"), 5).await;
+    cleaner(&core).round().await;
+    assert_eq!(active(&core, id), open, "a trickle causes no roll");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -290,7 +338,7 @@ async fn compacted_internal_topic_replays_each_key_once() {
     let topic = InternalTopic::open(&core, "__keys", 1).await.expect("made");
     let id = PartitionId {
         topic: core.image().topic("__keys").expect("known").id,
-        index: mainstem_record::PartitionIndex(0),
+        index: PartitionIndex(0),
     };
     for version in 0..VERSIONS {
         let all: Vec<u32> = (0..keys).collect();
