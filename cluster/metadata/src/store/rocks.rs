@@ -20,8 +20,8 @@ use std::{
 
 use parking_lot::{Mutex, RwLock};
 use rocksdb::{
-    ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, Direction,
-    FlushOptions, IteratorMode, Options, WriteBatch, WriteOptions,
+    BlockBasedOptions, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode,
+    Direction, FlushOptions, IteratorMode, Options, WriteBatch, WriteOptions,
 };
 
 use super::{
@@ -41,9 +41,11 @@ const SYNCED_WRITES: &[u8] = b"synced";
 const WAL_BYTES: std::ops::RangeInclusive<u64> = (2 << 20)..=(64 << 20);
 /// The divisor of the disk size that gives the size of the write-ahead log, within [`WAL_BYTES`].
 const WAL_PART: u64 = 64;
-/// The divisor of the write-ahead log's size that gives each column family's write buffer. The Raft
-/// log is purged after snapshots, so most entries never reach a table file.
+/// The divisor of the write-ahead log's size that gives each column family's write buffer.
 const WRITE_BUFFER_PART: u64 = 4;
+/// The largest write buffer. A buffer keeps purged entries and overwritten values until it is full,
+/// so a node's memory grows with its age up to this size for each family.
+const WRITE_BUFFER_BYTES_MAX: u64 = 2 << 20;
 /// The number of RocksDB's own log files that are kept. The next constant is the size of each.
 const INFO_LOGS_MAX: usize = 3;
 const INFO_LOG_BYTES_MAX: usize = 1024 * 1024;
@@ -244,9 +246,16 @@ fn options(synced: Option<u64>) -> Options {
 }
 
 fn families(wal_bytes: u64) -> [ColumnFamilyDescriptor; 3] {
+    let write_buffer_bytes = (wal_bytes / WRITE_BUFFER_PART).min(WRITE_BUFFER_BYTES_MAX);
+
+    // Tables are read at a start and for a follower that lags, which the page cache serves well.
+    let mut tables = BlockBasedOptions::default();
+    tables.disable_cache();
+
     [LOG, META, SNAPSHOT].map(|name| {
         let mut options = Options::default();
-        options.set_write_buffer_size((wal_bytes / WRITE_BUFFER_PART) as usize);
+        options.set_write_buffer_size(write_buffer_bytes as usize);
+        options.set_block_based_table_factory(&tables);
         options.set_compression_type(DBCompressionType::None);
         ColumnFamilyDescriptor::new(name, options)
     })
