@@ -19,8 +19,8 @@ use uuid::Uuid;
 
 use crate::{
     BODY_BYTES_MAX, CallError, HELLO_BYTES_MAX, Handler, OPEN_TIMEOUT, PeerAddress, PeerIdentity,
-    PeerStream, PeersError, Secret, Service, TlsMode,
-    connection::{Attempt, Connection},
+    PeerStream, PeersError, Secret, Service, TlsMode, Unreachable,
+    connection::{Attempt, Connection, Place},
     link, listener,
     metrics::Metrics,
     shared::PeersState,
@@ -29,6 +29,10 @@ use crate::{
 
 /// The longest time that [`Peers::close`] waits for handlers and connections to end.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The first pause after a call with a place has met a limit of the whole node. The pause doubles
+/// up to [`BUSY_PAUSE_MAX`].
+const BUSY_PAUSE_MIN: Duration = Duration::from_millis(10);
+const BUSY_PAUSE_MAX: Duration = Duration::from_millis(320);
 
 /// This node's identity and settings for peer connections.
 #[derive(Debug, Clone)]
@@ -166,11 +170,15 @@ impl Peers {
         })
     }
 
-    /// As [`Peers::call`], but retries within `timeout` while `to` is busy. Later calls may
-    /// overtake this call.
+    /// As [`Peers::call`], but first waits up to `timeout` for a free place at `to`. Such calls get
+    /// their places in order, and leave more than half of a connection's places to [`Peers::call`].
+    /// The time of that wait does not count against the handler.
+    ///
+    /// If `to` is busy with other nodes' calls or short of memory, the call keeps its place and is
+    /// repeated after growing pauses. Later calls may overtake this call.
     ///
     /// # Errors
-    /// As [`Peers::call`].
+    /// As [`Peers::call`]. [`CallError::Busy`] means that `to` was busy throughout `timeout`.
     pub fn call_when_free(
         &self,
         to: BrokerId,
@@ -179,15 +187,28 @@ impl Peers {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, CallError>> {
         Box::pin(async move {
-            const PAUSE: Duration = Duration::from_millis(10);
-            let env = &self.shared.env;
+            let PeersState { env, metrics, .. } = &*self.shared;
             let deadline = env.now().saturating_add(timeout);
+
+            let placed = self.find_place(to, service, &body, deadline).await;
+            if placed.is_err() {
+                metrics.called(service.lane(), &placed);
+            }
+            let (connection, place, timeout) = placed?;
+
+            let mut pause = BUSY_PAUSE_MIN;
             loop {
+                let attempt = Attempt::in_place(place.clone());
+                let calling = connection.call(service, body.clone(), &attempt);
+                let result = self.within(timeout, calling, &attempt).await;
+                metrics.called(service.lane(), &result);
+
                 let left = deadline.saturating_sub(env.now());
-                match self.call(to, service, body.clone(), left).await {
-                    Err(CallError::Busy) if left > PAUSE => env.sleep(PAUSE).await,
-                    result => return result,
+                if !matches!(result, Err(CallError::Busy)) || left.is_zero() {
+                    return result;
                 }
+                env.sleep(pause.min(left)).await;
+                pause = (pause * 2).min(BUSY_PAUSE_MAX);
             }
         })
     }
@@ -316,6 +337,28 @@ impl Peers {
     ) -> Result<Arc<Connection>, CallError> {
         let link = self.shared.link(to, service.lane())?;
         link.connection().await
+    }
+
+    /// Waits until `deadline` for a connection and a place on it. Also returns the time that the
+    /// dial has left.
+    async fn find_place(
+        &self,
+        to: BrokerId,
+        service: Service,
+        body: &Bytes,
+        deadline: Duration,
+    ) -> Result<(Arc<Connection>, Place, Duration), CallError> {
+        bounded(body, BODY_BYTES_MAX)?;
+        let env = &self.shared.env;
+
+        let left = deadline.saturating_sub(env.now());
+        let dialled = env.timeout(left, self.connection(to, service)).await;
+        let connection = dialled.unwrap_or(Err(CallError::Unreachable(Unreachable::TimedOut)))?;
+
+        let left = deadline.saturating_sub(env.now());
+        let place = env.timeout(left, connection.free_place()).await;
+        let place = place.unwrap_or(Err(CallError::Busy))?;
+        Ok((connection, place, left))
     }
 
     async fn within<T>(

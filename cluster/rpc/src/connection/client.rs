@@ -8,12 +8,8 @@ use tokio::sync::oneshot;
 use super::{Attempt, Connection, PendingRequest};
 use crate::{CallError, PeerStream, Service, Unreachable, frame::Kind, outbox::Outgoing};
 
-/// A guard that removes a call from the table when the caller stops waiting.
-struct Waiting<'a> {
-    connection: &'a Connection,
-    id: u64,
-    answered: oneshot::Receiver<Result<Bytes, CallError>>,
-}
+/// The answer to a request that is queued.
+struct Waiting(oneshot::Receiver<Result<Bytes, CallError>>);
 
 // === impl Connection ===
 
@@ -59,7 +55,7 @@ impl Connection {
         mut frame: Outgoing,
         attempt: &Attempt,
         enter: impl FnOnce(&mut super::Table, u64),
-    ) -> Result<Waiting<'_>, CallError> {
+    ) -> Result<Waiting, CallError> {
         attempt.connection.get_or_init(|| Arc::clone(self));
         let room = self.outbox.reserve(frame.payload.len()).await;
         let room = room.ok_or_else(over)?;
@@ -70,37 +66,29 @@ impl Connection {
         }
         let id = table.next_id;
         table.next_id += 1;
-        let moved_at = table.receipt_at;
-        table
-            .waiting
-            .insert(id, PendingRequest { answer, moved_at });
+        let request = PendingRequest {
+            answer,
+            moved_at: table.receipt_at,
+            _place: attempt.place.clone(),
+        };
+        table.unanswered.insert(id, request);
         enter(&mut table, id);
         attempt.id.get_or_init(|| id);
         frame.header.id = id;
         self.outbox.push(frame, room);
-        Ok(Waiting {
-            connection: self,
-            id,
-            answered,
-        })
+        Ok(Waiting(answered))
     }
 }
 
 /// The error for a connection that ended before anything was sent.
-fn over() -> CallError {
+pub(super) fn over() -> CallError {
     CallError::Unreachable(Unreachable::Failed("connection closed".to_owned()))
 }
 
 // === impl Waiting ===
 
-impl Waiting<'_> {
-    async fn answer(mut self) -> Result<Bytes, CallError> {
-        (&mut self.answered).await.unwrap_or(Err(CallError::Lost))
-    }
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        self.connection.table.lock().waiting.remove(&self.id);
+impl Waiting {
+    async fn answer(self) -> Result<Bytes, CallError> {
+        self.0.await.unwrap_or(Err(CallError::Lost))
     }
 }

@@ -13,6 +13,7 @@
 //! call makes [`progress`].
 
 mod client;
+mod places;
 mod progress;
 mod reader;
 mod server;
@@ -33,6 +34,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use places::Place;
+use places::Places;
 pub(crate) use progress::Attempt;
 use progress::Pings;
 pub(crate) use server::Server;
@@ -107,6 +110,7 @@ pub(crate) struct Connection {
     table: Mutex<Table>,
     /// One permit for each call that is being served.
     serving: Arc<Semaphore>,
+    places: Places,
     /// The time at which bytes were last received, in milliseconds of the environment's clock.
     heard_ms: AtomicU64,
     /// The number of bytes received so far.
@@ -118,13 +122,15 @@ pub(crate) struct Connection {
     metrics: ConnectionMetrics,
 }
 
-/// An unanswered call, or a stream that is not open yet.
+/// An unanswered call, or a stream that is not open yet. The caller may have left.
 #[derive(Debug)]
 struct PendingRequest {
     /// The channel that delivers the result to the caller.
     answer: oneshot::Sender<Result<Bytes, CallError>>,
     /// The time of the last receipt that was sent before the request had arrived.
     moved_at: Duration,
+    /// The place of a call that has waited for one.
+    _place: Option<Place>,
 }
 
 #[derive(Debug, Default)]
@@ -132,7 +138,7 @@ struct Table {
     /// The next id that the dialler assigns. At the listener, the lowest id that the dialler may
     /// use.
     next_id: u64,
-    waiting: BTreeMap<u64, PendingRequest>,
+    unanswered: BTreeMap<u64, PendingRequest>,
     /// The time at which the listener's last receipt has arrived.
     receipt_at: Duration,
     streams: BTreeMap<u64, Arc<StreamShared>>,
@@ -207,6 +213,7 @@ impl Connection {
             outbox: Outbox::new(version),
             table: Mutex::default(),
             serving: Arc::new(Semaphore::new(CALLS_PER_CONNECTION_MAX)),
+            places: Places::new(),
             heard_ms: AtomicU64::new(0),
             received: AtomicU64::new(0),
             pings: Pings::default(),
@@ -307,15 +314,16 @@ impl Connection {
     /// Marks the connection as over and fails all calls and streams. No new ones can start
     /// afterwards.
     fn fail_all(&self) {
-        let (waiting, streams) = {
+        let (unanswered, streams) = {
             let mut table = self.table.lock();
             table.is_over = true;
             (
-                std::mem::take(&mut table.waiting),
+                std::mem::take(&mut table.unanswered),
                 std::mem::take(&mut table.streams),
             )
         };
-        for request in waiting.into_values() {
+        self.places.close();
+        for request in unanswered.into_values() {
             // The caller may be gone.
             let _ = request.answer.send(Err(CallError::Lost));
         }

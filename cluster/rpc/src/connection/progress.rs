@@ -24,7 +24,7 @@ use bytes::Bytes;
 use mainstem_env::Env;
 use tokio::sync::Notify;
 
-use super::{Connection, Side};
+use super::{Connection, Place, Side};
 use crate::{CallError, Unreachable, frame::Kind};
 
 /// The time between two receipts. A faster transfer causes none.
@@ -39,6 +39,8 @@ pub(crate) struct Attempt {
     pub(super) connection: OnceLock<Arc<Connection>>,
     /// The request's id, which is set once the request may reach the peer.
     pub(super) id: OnceLock<u64>,
+    /// The place of a call that has waited for one.
+    pub(super) place: Option<Place>,
 }
 
 /// The pings of one connection, in both directions.
@@ -57,6 +59,13 @@ pub(super) struct Pings {
 // === impl Attempt ===
 
 impl Attempt {
+    pub(crate) fn in_place(place: Place) -> Self {
+        Self {
+            place: Some(place),
+            ..Self::default()
+        }
+    }
+
     /// Completes when the attempt has made no progress for `timeout`.
     pub(crate) async fn timed_out(&self, env: &Env, timeout: Duration) -> CallError {
         env.sleep(timeout).await;
@@ -92,7 +101,7 @@ impl Connection {
     /// Returns the time of the last receipt that has shown the request to be on its way.
     fn request_moved_at(&self, attempt: &Attempt) -> Duration {
         let table = self.table.lock();
-        let request = attempt.id.get().and_then(|id| table.waiting.get(id));
+        let request = attempt.id.get().and_then(|id| table.unanswered.get(id));
         request.map_or(table.receipt_at, |request| request.moved_at)
     }
 
@@ -159,7 +168,7 @@ impl Connection {
         let now = self.env.now();
         let mut table = self.table.lock();
         table.receipt_at = now;
-        for (_, request) in table.waiting.range_mut(id & !RECEIPT_BIT..) {
+        for (_, request) in table.unanswered.range_mut(id & !RECEIPT_BIT..) {
             request.moved_at = now;
         }
     }

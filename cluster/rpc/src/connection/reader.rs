@@ -196,16 +196,17 @@ impl Connection {
     }
 
     fn answer(&self, id: u64, answer: Result<Bytes, CallError>) -> Result<(), Ended> {
-        let waiting = {
+        let request = {
             let mut table = self.table.lock();
             if id >= table.next_id {
                 return Err(violation("response to a request that was never sent"));
             }
-            table.waiting.remove(&id)
+            table.unanswered.remove(&id)
         };
-        if let Some(waiting) = waiting {
+        if let Some(request) = request {
+            self.places.note_answer();
             // The caller may be gone.
-            let _ = waiting.answer.send(answer);
+            let _ = request.answer.send(answer);
         }
         Ok(())
     }

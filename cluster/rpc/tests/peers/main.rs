@@ -6,6 +6,7 @@ mod frames;
 mod greeting;
 mod impostor;
 mod linger;
+mod places;
 mod raw;
 mod stored;
 mod streams;
