@@ -73,6 +73,7 @@ pub use partition::append::{
     VerificationGuard,
 };
 pub use partition::append_chain::AppendChain;
+pub use partition::change_feed::ChangeFeed;
 pub use partition::key_watch::KeyWatch;
 pub use partition::moved::Moved;
 pub use partition::read::{Chunk, Read};

@@ -66,10 +66,33 @@ pub(crate) fn put(
     what: &str,
     wall_ms: i64,
 ) -> io::Result<PathBuf> {
+    let trash = create(fs, dir)?;
+    let place = move_into(fs, &trash, path, what, wall_ms)?;
+    fs.sync_dir(&trash)?;
+    if let Some(parent) = path.parent() {
+        fs.sync_dir(parent)?;
+    }
+    Ok(place)
+}
+
+/// Durably creates the trash of the log in `dir`, and returns its path. Blocks.
+pub(crate) fn create(fs: &dyn Fs, dir: &Path) -> io::Result<PathBuf> {
     let trash = paths::trash(dir);
     fs.create_dir_all(&trash)?;
     // Sync even if the trash existed, since a process may have ended before the name was durable.
     fs.sync_dir(dir)?;
+    Ok(trash)
+}
+
+/// Moves `path` into `trash`, and returns the new path. The caller must sync first the trash, and
+/// then the former parent. Blocks.
+pub(crate) fn move_into(
+    fs: &dyn Fs,
+    trash: &Path,
+    path: &Path,
+    what: &str,
+    wall_ms: i64,
+) -> io::Result<PathBuf> {
     let mut place = trash.join(format!("{wall_ms}-{what}"));
     let mut again = 1;
     while fs.exists(&place)? {
@@ -77,10 +100,6 @@ pub(crate) fn put(
         again += 1;
     }
     fs.rename(path, &place)?;
-    fs.sync_dir(&trash)?;
-    if let Some(parent) = path.parent() {
-        fs.sync_dir(parent)?;
-    }
     Ok(place)
 }
 

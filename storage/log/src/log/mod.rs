@@ -29,7 +29,9 @@ use crate::{
     metrics::Metrics,
     options::LogOptions,
     partition::{
-        Partition, Tools, run_to_completion,
+        Partition, Tools,
+        change_feed::ChangeFeed,
+        run_to_completion,
         shared::{PartitionState, SharedPartition, Status},
         spec::{OnLoss, OpenOptions, PartitionSpec},
     },
@@ -167,6 +169,7 @@ impl Log {
             pool,
             metrics,
             newly_sealed: Arc::default(),
+            change_feeds: Arc::default(),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
         };
         let env = &tools.env;
@@ -252,7 +255,8 @@ impl Log {
         let log = WeakLog(Arc::downgrade(&self.inner));
         let env = &self.inner.tools.env;
         let newly_sealed = self.inner.tools.newly_sealed.clone();
-        env.spawn("log-upkeep", upkeep::run(env.clone(), log, newly_sealed));
+        let upkeep = upkeep::run(env.clone(), log, newly_sealed, self.change_feed());
+        env.spawn("log-upkeep", upkeep);
     }
 
     /// Frees the idle entries of the caches, and the entries for which the node's memory has no
@@ -381,7 +385,9 @@ impl Log {
             status,
             dropped_end,
         };
-        let shared = Arc::new(SharedPartition::new(id, name, dir, state, chain, dedupe));
+        let feeds = inner.tools.change_feeds.clone();
+        let shared = SharedPartition::new(id, name, dir, state, chain, dedupe, feeds);
+        let shared = Arc::new(shared);
         shared
             .needs_producer_state
             .store(needs_producer_state, Ordering::Release);
@@ -393,6 +399,7 @@ impl Log {
             .map_err(|_| LogError::Closed)?;
         let partition = Partition::new(shared, inbox.clone(), inner.tools.clone());
         reservation.fill(partition.clone());
+        inner.tools.change_feeds.add(id);
         for (segment, kind) in damaged {
             inner.tools.damages.note(id, &segment, kind);
         }
@@ -430,6 +437,13 @@ impl Log {
                 Entry::Busy => None,
             })
             .collect()
+    }
+
+    /// Creates a feed of the partitions that change, which begins with all open partitions.
+    pub fn change_feed(&self) -> ChangeFeed {
+        let feed = self.inner.tools.change_feeds.subscribe();
+        feed.add_all(self.partitions().iter().map(Partition::id));
+        feed
     }
 
     /// Returns the segments that are known to be missing or corrupt, ordered by partition and

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeSet, HashSet},
     io,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use mainstem_env::Fs;
@@ -59,6 +59,7 @@ impl Log {
             id,
             filled: false,
         };
+        inner.tools.change_feeds.add(id);
         let shared = partition.shared().clone();
         // Wait for a seal in flight. The seal must not create files after the removal, where the
         // next partition of that name would find the files.
@@ -209,6 +210,8 @@ impl LogInner {
                 tracing::warn!(path = %topic_dir.display(), "ignoring an entry that is not a topic directory");
                 continue;
             };
+
+            let mut strays = Vec::new();
             for entry in fs.read_dir(&topic_dir)? {
                 let partition_dir = topic_dir.join(&entry.name);
                 let Ok(index) = paths::parse_index(&entry.name) else {
@@ -218,34 +221,57 @@ impl LogInner {
                     continue;
                 };
                 let id = PartitionId { topic, index };
-                if known.contains(&id) {
-                    continue;
-                }
                 // The reservation keeps this partition from being opened, and blocks no other
                 // partition.
-                let Some(_reservation) = self.reserve(id) else {
-                    continue;
-                };
-                let what = format!("{}-{}", topic.0, index.0);
-                let wall_ms = self.tools.env.wall_ms();
-                // An empty directory is common: the replica of an unused partition was replaced
-                // after a crash.
-                let is_empty = fs
-                    .read_dir(&partition_dir)
-                    .is_ok_and(|files| files.iter().all(|file| !file.is_dir && file.len == 0));
-                let place =
-                    trash::put(fs, &self.tools.options.dir, &partition_dir, &what, wall_ms)?;
-                if !is_empty {
-                    tracing::warn!(
-                        path = %partition_dir.display(), moved_to = %place.display(),
-                        "partition directory is not in the metadata: moved to the trash, to be deleted in one day"
-                    );
+                if !known.contains(&id)
+                    && let Some(reservation) = self.reserve(id)
+                {
+                    strays.push((reservation, partition_dir));
                 }
-                moved += 1;
             }
+
+            moved += strays.len();
+            self.move_to_trash(&topic_dir, strays)?;
             self.remove_topic_dir(topic, &topic_dir)?;
         }
         Ok(moved)
+    }
+
+    /// Moves partition directories from `topic_dir` to the trash. They share the syncs, because a
+    /// node that returns after a failover may have thousands.
+    fn move_to_trash(
+        &self,
+        topic_dir: &Path,
+        strays: Vec<(Reservation<'_>, PathBuf)>,
+    ) -> io::Result<()> {
+        if strays.is_empty() {
+            return Ok(());
+        }
+
+        let fs = &*self.tools.env.fs;
+        let trash = trash::create(fs, &self.tools.options.dir)?;
+        for (Reservation { id, .. }, partition_dir) in &strays {
+            let what = format!("{}-{}", id.topic.0, id.index.0);
+            let wall_ms = self.tools.env.wall_ms();
+            // An empty directory is common: the replica of an unused partition was replaced after
+            // a crash.
+            let is_empty = fs
+                .read_dir(partition_dir)
+                .is_ok_and(|files| files.iter().all(|file| !file.is_dir && file.len == 0));
+            let place = trash::move_into(fs, &trash, partition_dir, &what, wall_ms)?;
+            if !is_empty {
+                tracing::warn!(
+                    path = %partition_dir.display(), moved_to = %place.display(),
+                    "partition directory is not in the metadata: moved to the trash, to be deleted in one day"
+                );
+            }
+        }
+
+        fs.sync_dir(&trash)?;
+        fs.sync_dir(topic_dir)?;
+        // The partitions may be opened again only once the moves are durable.
+        drop(strays);
+        Ok(())
     }
 
     /// Removes a topic's directory if the directory is empty and no partition of the topic is open

@@ -323,8 +323,7 @@ pub(super) async fn drop_segments(
     // Raise the log start first, so that no reader finds a hole.
     raise_log_start(shared, log_start)?;
     shared
-        .chain
-        .write()
+        .chain_mut()
         .retain(|segment| !segments.contains(&segment.id));
     delete_files(inner, dropped).await
 }

@@ -207,7 +207,7 @@ impl Partition {
         let work = async move {
             let id = copy.id();
             let place = |shared: &SharedPartition, segment: Arc<Segment>| {
-                let mut chain = shared.chain.write();
+                let mut chain = shared.chain_mut();
                 if let Some(place) = chain.iter_mut().find(|segment| segment.id == id) {
                     *place = segment;
                 }
@@ -247,7 +247,7 @@ impl Partition {
         let shared = &self.inner.shared;
         let rejected = PartitionError::CannotCopy(id);
         let removed = {
-            let mut chain = shared.chain.write();
+            let mut chain = shared.chain_mut();
             let place = chain.iter_mut().find(|segment| segment.id == id);
             let place = place.filter(|segment| segment.end().is_some());
             let place = place.ok_or(rejected)?;

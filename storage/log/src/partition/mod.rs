@@ -3,6 +3,7 @@
 pub(crate) mod append;
 pub(crate) mod append_chain;
 mod chain;
+pub(crate) mod change_feed;
 mod copies;
 mod copy;
 mod cut;
@@ -47,6 +48,7 @@ use crate::{
     partition::{
         append::{Append, AppendTicket},
         append_chain::AppendChain,
+        change_feed::ChangeFeeds,
         read::{Chunk, Read},
         shared::SharedPartition,
         spec::{Ends, PartitionSettings, ProducerSnapshot, SealInfo, SegmentInfo, SegmentSpec},
@@ -82,6 +84,7 @@ pub(crate) struct Tools {
     pub(crate) checkpoint: Arc<Checkpoint>,
     /// Wakes the background work when a chain has gained a sealed segment.
     pub(crate) newly_sealed: Arc<Notify>,
+    pub(crate) change_feeds: Arc<ChangeFeeds>,
     /// Limits the threads that read files, since syncs need threads from the same pool.
     pub(crate) readers: Arc<Semaphore>,
     pub(crate) producer_expiry: ProducerExpiry,

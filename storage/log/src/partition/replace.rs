@@ -171,7 +171,7 @@ fn splice(
     new: Arc<Segment>,
 ) -> Result<Vec<Arc<Segment>>, PartitionError> {
     let rejected = PartitionError::CannotReplace(new.id);
-    let mut chain = inner.shared.chain.write();
+    let mut chain = inner.shared.chain_mut();
     let begins = chain
         .iter()
         .position(|segment| Some(&segment.id) == old.first())

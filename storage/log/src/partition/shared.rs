@@ -8,10 +8,14 @@ use std::{
 };
 
 use mainstem_record::{Offset, PartitionId, PartitionName, SegmentId};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 
 use crate::{
-    partition::{spec::Ends, subscribers::Subscribers},
+    partition::{
+        change_feed::{ChangeFeeds, ChangeReporter},
+        spec::Ends,
+        subscribers::Subscribers,
+    },
     producer_state::ProducerState,
     segment::{
         Segment,
@@ -31,7 +35,7 @@ pub(crate) struct SharedPartition {
     /// The index of the partition's writer in the shard. Set before the first handle is given out.
     pub(crate) slot: AtomicUsize,
     pub(crate) state: RwLock<PartitionState>,
-    /// The segments, oldest first.
+    /// The segments, oldest first. Changed only through [`Self::chain_mut`].
     pub(crate) chain: RwLock<Vec<Arc<Segment>>>,
     /// Compacted segments that are complete on disk but not in the chain, because the metadata has
     /// not named the segments.
@@ -50,6 +54,7 @@ pub(crate) struct SharedPartition {
     pub(crate) repair_lock: tokio::sync::Mutex<()>,
     repairs: AtomicU32,
     pub(super) subscribers: Subscribers,
+    pub(crate) changes: ChangeReporter,
     /// The highest high watermark that the log was given. Everything below is committed in the
     /// partition, whether or not already stored here.
     high_watermark: AtomicI64,
@@ -97,6 +102,7 @@ impl SharedPartition {
         state: PartitionState,
         chain: Vec<Arc<Segment>>,
         dedupe: ProducerState,
+        feeds: Arc<ChangeFeeds>,
     ) -> Self {
         Self {
             id,
@@ -114,6 +120,7 @@ impl SharedPartition {
             repair_lock: tokio::sync::Mutex::new(()),
             repairs: AtomicU32::new(0),
             subscribers: Subscribers::default(),
+            changes: ChangeReporter::new(id, feeds),
             high_watermark: AtomicI64::new(0),
             hw_update_queued: AtomicBool::new(false),
             needs_producer_state: AtomicBool::new(false),
@@ -142,6 +149,13 @@ impl SharedPartition {
             }
         }
         self.wake();
+    }
+
+    /// Locks the chain for a change, which the change feeds report.
+    pub(crate) fn chain_mut(&self) -> RwLockWriteGuard<'_, Vec<Arc<Segment>>> {
+        let chain = self.chain.write();
+        self.changes.report();
+        chain
     }
 
     /// Returns the segment that holds `offset`, or else the first segment after `offset`.
@@ -197,7 +211,9 @@ impl SharedPartition {
     }
 
     pub(crate) fn set_keeps_parity(&self, keeps: bool) {
-        self.keeps_parity.store(keeps, Ordering::Release);
+        if self.keeps_parity.swap(keeps, Ordering::AcqRel) != keeps {
+            self.changes.report();
+        }
     }
 
     /// Returns true if the partition's sealed segments get parity.
@@ -234,7 +250,7 @@ impl SharedPartition {
     /// Seals the last segment at `end` if still active, and appends `next` to the chain. An empty
     /// segment is removed instead. Unless `held`, the sealed segment is marked as not stored here.
     pub(crate) fn replace_last(&self, files: &Files, end: Offset, held: bool, next: Arc<Segment>) {
-        let mut chain = self.chain.write();
+        let mut chain = self.chain_mut();
         if let Some(last) = chain.last().cloned().filter(|last| last.end().is_none()) {
             if end == last.base {
                 chain.pop();

@@ -92,18 +92,21 @@ impl SharedPartition {
 
     /// Wakes all subscribers. The new state must already be visible.
     pub(crate) fn wake(&self) {
+        self.changes.report();
         self.wake_if(|_| true);
     }
 
     /// Wakes the subscribers whose threshold is reached. Used when the only change is that more
     /// records are readable.
     pub(crate) fn wake_for_records(&self) {
+        self.changes.report();
         let progress = self.progress();
         self.wake_if(|subscriber| progress.has_reached(subscriber.threshold));
     }
 
     /// Wakes the subscribers that follow the log end.
     pub(crate) fn wake_tail(&self) {
+        self.changes.report();
         if self.subscribers.tails.load(Ordering::Acquire) > 0 {
             self.wake_if(|subscriber| subscriber.tail);
         }

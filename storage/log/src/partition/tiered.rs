@@ -99,7 +99,7 @@ async fn drop_tiered(inner: &PartitionInner, local_start: Offset) -> Result<(), 
         let mut state = shared.state.write();
         state.dropped_end = state.dropped_end.max(end);
     }
-    shared.chain.write().retain(|segment| !is_below(segment));
+    shared.chain_mut().retain(|segment| !is_below(segment));
     // An interrupted reader continues in the object store, so the files are deleted without delay.
     chain::blocking(inner, chain::deletion(inner, dropped)).await
 }

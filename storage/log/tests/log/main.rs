@@ -23,6 +23,7 @@ mod kept;
 mod labels;
 mod lifecycle;
 mod lost;
+mod many_partitions;
 mod memory;
 mod model;
 mod page_cache;

@@ -2,11 +2,12 @@
 //! segment's index file.
 
 use std::{
+    collections::BTreeSet,
     io,
     sync::{Arc, atomic::Ordering},
 };
 
-use mainstem_record::SegmentId;
+use mainstem_record::{PartitionId, SegmentId};
 
 use super::{
     SEALED_BYTES_PER_SECOND,
@@ -32,18 +33,30 @@ impl Log {
     /// allowed format. Returns the number built. The log does this by itself after
     /// [`Log::set_labels`].
     pub async fn make_dictionaries(&self) -> usize {
+        self.make_dictionaries_in(&self.partitions(), &mut BTreeSet::new())
+            .await
+    }
+
+    /// Builds the dictionaries that `partitions` lack, and adds those that lacked any to
+    /// `lacking_ids`. The next call must include them again, for a retry and for the gauge.
+    pub(super) async fn make_dictionaries_in(
+        &self,
+        partitions: &[Partition],
+        lacking_ids: &mut BTreeSet<PartitionId>,
+    ) -> usize {
         let Some(labels) = self.selector().labels() else {
             return 0;
         };
         let allows_seekable = labels.allows_seekable();
         let mut due = Vec::new();
         let mut unindexed = 0;
-        for partition in self.partitions() {
+        for partition in partitions {
             // Readers have no use for a dictionary of the first format.
-            let lacking = unlabelled(&partition, true).len();
+            let lacking = unlabelled(partition, true).len();
             if lacking > 0 && Format::of(&**labels, partition.id()).is_some() {
                 unindexed += lacking;
-                let segments = unlabelled(&partition, allows_seekable);
+                lacking_ids.insert(partition.id());
+                let segments = unlabelled(partition, allows_seekable);
                 let of_partition = |segment| (partition.clone(), Arc::downgrade(&segment));
                 due.extend(segments.into_iter().map(of_partition));
             }

@@ -12,7 +12,7 @@ mod missing;
 mod repair;
 mod scrub;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use mainstem_env::Env;
 use tokio::sync::Notify;
@@ -22,7 +22,10 @@ pub(crate) use scrub::ScrubState;
 #[cfg(test)]
 pub(crate) use scrub::{MAGIC as SCRUB_MAGIC, VERSION as SCRUB_VERSION};
 
-use crate::log::{Log, WeakLog};
+use crate::{
+    log::{Log, WeakLog},
+    partition::change_feed::ChangeFeed,
+};
 
 /// The delay from a seal to the search for segments without parity or dictionary. One search then
 /// serves many seals.
@@ -31,6 +34,10 @@ const SEALED_DELAY: Duration = Duration::from_secs(2);
 /// The interval of the only timer of an idle log. At each tick the caches drop idle and surplus
 /// entries, and the other work checks whether anything is due.
 const TICK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The interval between searches of all partitions for segments without parity or dictionary. These
+/// find what no change of a partition announces, such as a dictionary that a reader found corrupt.
+const FULL_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The interval between searches for missing files.
 const MISSING_INTERVAL: Duration = Duration::from_secs(10 * 60);
@@ -45,12 +52,12 @@ fn pause(bytes: u64, per_second: u64) -> Duration {
 }
 
 /// Runs the log's background work until the log is closed or dropped.
-pub(crate) async fn run(env: Env, log: WeakLog, newly_sealed: Arc<Notify>) {
+pub(crate) async fn run(env: Env, log: WeakLog, newly_sealed: Arc<Notify>, changes: ChangeFeed) {
     let build_tick = Notify::new();
     let scrub_tick = Notify::new();
     // A scrub pass may take days, so the work on new segments runs concurrently.
     tokio::join!(
-        build_parities_and_dictionaries(&env, &log, &build_tick, &newly_sealed),
+        build_parities_and_dictionaries(&env, &log, &build_tick, &newly_sealed, &changes),
         scrub_periodically(&env, &log, &scrub_tick),
         tick(&env, &log, [&build_tick, &scrub_tick])
     );
@@ -73,7 +80,11 @@ async fn build_parities_and_dictionaries(
     log: &WeakLog,
     tick: &Notify,
     newly_sealed: &Notify,
+    changes: &ChangeFeed,
 ) {
+    let mut unindexed = BTreeSet::new();
+    let mut full_search_at = Duration::ZERO;
+
     loop {
         tokio::select! {
             biased;
@@ -84,8 +95,18 @@ async fn build_parities_and_dictionaries(
         let Some(log) = log.upgrade().filter(Log::is_open) else {
             return;
         };
-        log.make_parities().await;
-        log.make_dictionaries().await;
+
+        let mut ids = changes.take();
+        ids.append(&mut unindexed);
+        let partitions = if env.now() >= full_search_at {
+            full_search_at = env.now() + FULL_SEARCH_INTERVAL;
+            log.partitions()
+        } else {
+            ids.into_iter().filter_map(|id| log.partition(id)).collect()
+        };
+
+        log.make_parities_in(&partitions).await;
+        log.make_dictionaries_in(&partitions, &mut unindexed).await;
     }
 }
 

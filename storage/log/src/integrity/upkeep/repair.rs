@@ -16,7 +16,7 @@ use crate::{
         parity::{Outcome, Parity, restore},
     },
     log::Log,
-    partition::{Tools, shared::SharedPartition},
+    partition::{Partition, Tools, shared::SharedPartition},
     segment::{
         Redundancy, Segment,
         index_file::{self, INDEX_FILE_BYTES_MAX},
@@ -53,9 +53,13 @@ impl Log {
     /// ([`crate::Partition::keep_parity`]) and has none. Returns the number of such segments. The
     /// log also does this by itself.
     pub async fn make_parities(&self) -> usize {
+        self.make_parities_in(&self.partitions()).await
+    }
+
+    pub(super) async fn make_parities_in(&self, partitions: &[Partition]) -> usize {
         let tools = self.tools();
         let mut made = 0;
-        for partition in self.partitions() {
+        for partition in partitions {
             let shared = partition.shared();
             if !shared.keeps_parity() {
                 continue;

@@ -114,6 +114,8 @@ struct CurrentPoints {
     changed: BTreeSet<PartitionId>,
     /// The time of the next periodic write, for all shards. `None` if no change waits for one.
     due: Option<Duration>,
+    /// True if a partition was removed since the start.
+    has_removed: bool,
 }
 
 #[derive(Default)]
@@ -140,6 +142,12 @@ impl CurrentPoints {
         let due = self.due.map_or(latest, |due| due.min(latest));
         self.due = Some(due);
         due
+    }
+
+    /// Returns true if a journal may name a segment of a partition that has no point. A start empties
+    /// the journals, so such a partition was removed since.
+    fn may_journal_name_removed(&self) -> bool {
+        self.has_removed && !self.contents.rings.is_empty()
     }
 
     fn take_changed(&mut self) -> SyncedPoints {
@@ -178,6 +186,7 @@ impl Checkpoint {
                 contents: saved.unwrap_or_default(),
                 changed: BTreeSet::new(),
                 due: None,
+                has_removed: false,
             }),
             allows_updates: AtomicBool::new(false),
             writing: AtomicBool::new(false),
@@ -254,6 +263,7 @@ impl Checkpoint {
         let mut current = self.current.lock();
         current.contents.points.remove(&id);
         current.contents.maybe_left.remove(&id);
+        current.has_removed = true;
         self.left.fetch_add(1, Ordering::AcqRel);
         current.schedule(now)
     }
@@ -278,9 +288,7 @@ impl Checkpoint {
         if is_first || known.is_some_and(|point| point.segment == last.id) {
             return;
         }
-        // A journal may name a segment of a partition that was removed and has come back.
-        let is_named = known.is_some() || !self.current.lock().contents.rings.is_empty();
-        if is_named {
+        if known.is_some() || self.current.lock().may_journal_name_removed() {
             self.leave(id, last.base);
         }
         self.write_if_left(fs);

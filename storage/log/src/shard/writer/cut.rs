@@ -35,6 +35,7 @@ impl Writer {
             state.ends.synced_end = cut.end;
         }
         active.segment.state.write().bytes = cut.position;
+        self.shared.changes.report();
         self.shared.cache.lock().cut(cut.end);
         self.shared.cuts.fetch_add(1, Ordering::AcqRel);
         let unsaved = cut.position.saturating_sub(active.saved_position);
