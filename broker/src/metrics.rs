@@ -78,7 +78,7 @@ pub(crate) fn start(core: &Arc<Core>, groups: Option<&Groups>) -> Result<(), pro
             stop.run_until_cancelled(refresh).await;
         });
     }
-    let mut traffic = Sampler::register(&core.registry)?;
+    let mut traffic = Sampler::register(core)?;
     let task_core = core.clone();
     let groups = groups.cloned();
     core.spawn("broker gauges", async move {
@@ -289,21 +289,13 @@ impl Gauges {
             .take(TOPIC_LABELS_MAX)
             .copied()
             .collect();
-        let mut by_topic: std::collections::HashMap<_, u64> = std::collections::HashMap::new();
-        let partitions = core.log.partitions();
-        let mut bytes = 0u64;
-        let mut segments = 0usize;
-        for partition in &partitions {
-            let size = partition.size_bytes();
-            bytes += size;
-            segments += partition.segment_count();
-            *by_topic.entry(partition.id().topic).or_default() += size;
-        }
-        self.partitions.set(count(partitions.len()));
+        let stored = core.stored_sizes();
+        let bytes: u64 = stored.bytes_by_topic.values().sum();
+        self.partitions.set(count(stored.partitions));
         self.log_bytes.set(count(bytes));
-        self.segments.set(count(segments));
+        self.segments.set(count(stored.segments));
         self.topic_bytes.reset();
-        for (topic, size) in by_topic {
+        for (topic, size) in stored.bytes_by_topic {
             if let Some(topic) = image
                 .topic_by_id(topic)
                 .filter(|t| labelled.contains(&t.id))

@@ -2,15 +2,17 @@
 //! of the partitions that this node leads, so counting costs producers nothing.
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
+    sync::Arc,
     time::Duration,
 };
 
 use mainstem_broker_core::{Core, gauges::TOPIC_LABELS_MAX, traffic::TopicRates};
 use mainstem_env::metric;
+use mainstem_log::{ChangeFeed, Moved};
 use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId, TopicId};
-use prometheus::{IntCounterVec, Registry};
+use prometheus::IntCounterVec;
 
 /// The number of gauge refreshes over which a topic's traffic rates are averaged, which is one
 /// minute.
@@ -41,6 +43,8 @@ pub(crate) struct Sampler {
     /// The topics that currently have their own traffic series in the metrics, with their names.
     labelled: HashMap<TopicId, String>,
     marks: HashMap<PartitionId, CountedPosition>,
+    log_changes: ChangeFeed,
+    role_changes: Arc<Moved>,
     /// The times of the recent traffic samples over which rates are averaged, and of the one sample
     /// before those.
     times: VecDeque<Duration>,
@@ -61,7 +65,8 @@ fn rates(recent: &VecDeque<TrafficDelta>, span: Duration) -> TopicRates {
 }
 
 impl Sampler {
-    pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
+    pub(crate) fn register(core: &Core) -> Result<Self, prometheus::Error> {
+        let registry = &core.registry;
         Ok(Self {
             records: metric!(registry,
                 IntCounterVec "mainstem_topic_records_total" ["topic", "direction"],
@@ -75,14 +80,19 @@ impl Sampler {
             )?,
             labelled: HashMap::new(),
             marks: HashMap::new(),
+            log_changes: core.log.change_feed(),
+            role_changes: core.replication.changed_partitions(),
             times: VecDeque::new(),
             recent: HashMap::new(),
         })
     }
 
     pub(crate) fn refresh(&mut self, core: &Core) {
+        let mut changed = self.log_changes.take();
+        changed.append(&mut self.role_changes.take());
+
         let image = core.image();
-        let mut added = self.appended(core, &image);
+        let mut added = self.appended(core, &image, changed);
         core.traffic.take_sent(|topic, records, bytes| {
             let exists = image.topic_by_id(topic).is_some();
             if exists && records > 0 {
@@ -117,21 +127,28 @@ impl Sampler {
     /// Returns the traffic appended since the last refresh. A segment has only one leader, so a
     /// partition that this node did not lead at the last refresh is counted from the base of the
     /// active segment.
-    fn appended(&mut self, core: &Core, image: &Image) -> BTreeMap<TopicId, TrafficDelta> {
-        let before = std::mem::take(&mut self.marks);
+    fn appended(
+        &mut self,
+        core: &Core,
+        image: &Image,
+        changed: BTreeSet<PartitionId>,
+    ) -> BTreeMap<TopicId, TrafficDelta> {
         let mut added = BTreeMap::new();
-        for partition in core.led_partitions() {
-            let id = partition.id();
+        for id in changed {
+            let Ok(partition) = core.replication.led(id) else {
+                self.marks.remove(&id);
+                continue;
+            };
             let Some(base) = image
                 .partition(id)
                 .and_then(|record| Some(record.active()?.base))
             else {
-                self.marks.extend(before.get(&id).map(|last| (id, *last)));
                 continue;
             };
             let end = base;
             let bytes = 0;
-            let last = before
+            let last = self
+                .marks
                 .get(&id)
                 .copied()
                 .unwrap_or(CountedPosition { end, base, bytes });

@@ -57,40 +57,26 @@ pub async fn explain_once(core: Arc<Core>) {
 /// Completes once acknowledgements wait for slow syncs, with the mean time of a sync.
 async fn find_slow_syncs(core: &Core) -> Duration {
     let mut detector = Detector::default();
-    let mut checked_ends = synced_log_ends(core);
+    let changes = core.log.change_feed();
 
     loop {
         core.env.sleep_until_tick(CHECK_PERIOD).await;
 
         // Under the other policies, appends wait for replicas and not for the background syncs.
         // This test also spares an idle node the gathering of all metrics.
-        let ends = synced_log_ends(core);
-        if ends == checked_ends {
+        let image = core.metadata.image();
+        let syncs_first = |id| {
+            let segment = image.partition(id).and_then(|record| record.active());
+            segment.is_some_and(|segment| segment.flush == SegmentFlush::Always)
+        };
+        if !changes.take().into_iter().any(syncs_first) {
             continue;
         }
-        checked_ends = ends;
 
         if let Some(mean_sync) = detector.judge(Sample::of(&core.registry.gather())) {
             return mean_sync;
         }
     }
-}
-
-/// Adds up the log ends of the local partitions that sync before they acknowledge. The sum changes
-/// when one of them gets a record.
-fn synced_log_ends(core: &Core) -> i64 {
-    let image = core.metadata.image();
-    let syncs_first = |id| {
-        let segment = image.partition(id).and_then(|record| record.active());
-        segment.is_some_and(|segment| segment.flush == SegmentFlush::Always)
-    };
-
-    core.log
-        .partitions()
-        .iter()
-        .filter(|partition| syncs_first(partition.id()))
-        .map(|partition| partition.ends().log_end.0)
-        .fold(0, i64::wrapping_add)
 }
 
 // === impl Timings ===

@@ -20,24 +20,14 @@ pub struct MqttTotals {
 
 impl MqttTotals {
     /// Computes this node's totals of expired sessions, dropped messages and stored records for
-    /// `$SYS`. The call visits every partition that the node leads.
+    /// `$SYS`.
     pub(crate) fn of(core: &Core, metrics: &MqttMetrics) -> Self {
-        let mut totals = Self {
+        let stored = core.stored_sizes();
+        Self {
             sessions_expired: metrics.sessions_expired.get(),
             messages_dropped: metrics.drops.messages(),
-            ..Self::default()
-        };
-        let image = core.image();
-        for partition in core.led_partitions() {
-            let topic = image.topic_by_id(partition.id().topic);
-            if topic.is_some_and(|topic| !topic.internal) {
-                let ends = partition.ends();
-                let records =
-                    image.count_offsets(partition.id(), ends.log_start..ends.committed_end);
-                totals.stored_records += u64::try_from(records).unwrap_or(0);
-                totals.stored_bytes += partition.size_bytes();
-            }
+            stored_records: stored.led_records,
+            stored_bytes: stored.led_bytes,
         }
-        totals
     }
 }

@@ -23,7 +23,7 @@ use mainstem_record::{
 use mainstem_replication::NotLed;
 use tokio::sync::watch;
 
-use super::{Core, PartitionChanges};
+use super::{Core, PartitionChanges, StoredSizes};
 use crate::{
     Acceptor, Acks, AlterOp, BrokerEndpoint, Caller, ClusterInfo, ConfigEntry, ConfigResource,
     CreatedTopic, DrainStatus, Election, ErrorCode, FetchPartition, FoundOffset, GatewayView,
@@ -203,6 +203,11 @@ impl Core {
     /// Whether `id` is a partition of an internal topic that could not be replayed.
     pub fn is_broken(&self, id: PartitionId) -> bool {
         self.partitions.is_broken(id)
+    }
+
+    /// Returns the totals over the open partitions. Measures only the partitions that have changed.
+    pub fn stored_sizes(&self) -> StoredSizes {
+        self.partitions.stored_sizes()
     }
 
     /// Creates a change feed for a task that runs as long as the node does.

@@ -44,7 +44,7 @@ use crate::{
     topics::{OwnsChangeLock, TopicAdmin, configs::ConfigAdmin},
 };
 pub use crate::{
-    partition::{changes::PartitionChanges, leading::leads_since},
+    partition::{changes::PartitionChanges, leading::leads_since, sizes::StoredSizes},
     topics::name::is_legal_topic_name,
 };
 

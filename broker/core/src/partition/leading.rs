@@ -164,8 +164,31 @@ impl Partitions {
     /// Returns the partitions that this node leads, ordered by id. The leader makes all decisions
     /// about a partition's segments.
     pub(crate) fn led_partitions(&self) -> Vec<Partition> {
-        let mut partitions = self.node.replication.all_held();
-        partitions.retain(|partition| self.leads(partition.id()));
+        self.led_partitions_of(|_| true)
+    }
+
+    /// Like [`Self::led_partitions`], but visits only the topics that `is_wanted` accepts.
+    pub(crate) fn led_partitions_of(&self, is_wanted: impl Fn(&Topic) -> bool) -> Vec<Partition> {
+        let image = self.node.image();
+        let me = self.node.node_id();
+
+        let mut partitions = Vec::new();
+        for topic in image.topics_by_id.values() {
+            if !is_wanted(topic) {
+                continue;
+            }
+            for (index, record) in (0..).zip(&topic.partitions) {
+                let id = PartitionId {
+                    topic: topic.id,
+                    index: PartitionIndex(index),
+                };
+                if record.active().is_some_and(|open| open.leader == me)
+                    && let Ok(partition) = self.led(id)
+                {
+                    partitions.push(partition);
+                }
+            }
+        }
         partitions
     }
 

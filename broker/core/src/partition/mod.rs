@@ -15,6 +15,7 @@ pub(crate) mod offsets;
 pub(crate) mod policies;
 pub(crate) mod produce;
 mod shown_commits;
+pub(crate) mod sizes;
 pub(crate) mod source;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -24,9 +25,10 @@ use mainstem_config::TopicConfig;
 use mainstem_metadata::{SegmentFlush, Topic};
 use mainstem_record::{PartitionId, SegmentId};
 use mainstem_replication::{Policies, RollError};
+use parking_lot::Mutex;
 use rustc_hash::FxBuildHasher;
 
-use self::{hold::ReaderHold, policies::TopicConfigs};
+use self::{hold::ReaderHold, policies::TopicConfigs, sizes::SizeCache};
 use crate::{ErrorCode, node::LocalNode};
 
 /// The partitions that this node leads and holds, their failures, and the configs of their topics.
@@ -35,6 +37,7 @@ pub(crate) struct Partitions {
     /// The partitions of internal topics that could not be replayed, with the reason.
     failed: DashMap<PartitionId, String, FxBuildHasher>,
     topic_configs: Arc<TopicConfigs>,
+    sizes: Mutex<SizeCache>,
     /// Keeps every kind of deletion away from the records that may still become retained messages.
     pub(crate) deletion_hold: ReaderHold,
     /// The part of that hold which also applies while a disk is full.
@@ -48,6 +51,7 @@ impl Partitions {
         Self {
             deletion_hold: ReaderHold::new(&node.env),
             full_disk_hold: ReaderHold::new(&node.env),
+            sizes: Mutex::new(SizeCache::new(&node)),
             node,
             failed: DashMap::default(),
             topic_configs,

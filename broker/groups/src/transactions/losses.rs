@@ -3,11 +3,11 @@
 //! The partition may have no trace of such a transaction, so only the coordinator can detect the
 //! loss. The coordinator compares the offsets in its state with the gaps in the metadata.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use mainstem_broker_core::partition::maintenance::wait;
 use mainstem_metadata::Image;
-use mainstem_record::PartitionId;
+use mainstem_record::{PartitionId, TopicId};
 
 use super::{
     coordinator::Coordinator,
@@ -18,11 +18,42 @@ use super::{
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The topics in which a partition has lost records.
+#[derive(Default)]
+struct TopicsWithGaps {
+    seen: Arc<Image>,
+    ids: BTreeSet<TopicId>,
+}
+
+impl TopicsWithGaps {
+    /// Examines the topics that have changed since the last image.
+    fn update(&mut self, image: &Arc<Image>) {
+        for id in image.changed_topics(&self.seen) {
+            let topic = image.topic_by_id(id);
+            let mut records = topic.iter().flat_map(|topic| &topic.partitions);
+            if records.any(|record| precedes_gap(record, record.log_start)) {
+                self.ids.insert(id);
+            } else {
+                self.ids.remove(&id);
+            }
+        }
+        self.seen = image.clone();
+    }
+}
+
 impl Coordinator {
     /// Reports the losses of all ids of this node. An id that is busy waits for the next check.
     pub(super) async fn watch_losses(self: Arc<Self>) {
+        let mut gaps = TopicsWithGaps::default();
+
         while wait(&self.core, CHECK_INTERVAL).await {
-            for entry in self.entries_with_losses() {
+            let image = self.core.image();
+            gaps.update(&image);
+            if gaps.ids.is_empty() {
+                continue;
+            }
+
+            for entry in self.entries_with_losses(&image) {
                 let Ok(_turn) = entry.turn.try_lock() else {
                     continue;
                 };
@@ -41,16 +72,10 @@ impl Coordinator {
         }
     }
 
-    fn entries_with_losses(&self) -> Vec<Arc<Entry>> {
-        let image = self.core.image();
-        let topics = image.topics_by_id.values();
-        let mut records = topics.flat_map(|topic| topic.partitions.iter());
-        if !records.any(|record| precedes_gap(record, record.log_start)) {
-            return Vec::new();
-        }
+    fn entries_with_losses(&self, image: &Image) -> Vec<Arc<Entry>> {
         self.table.select(|entry| {
             let state = entry.state();
-            state.is_some_and(|state| !lost_commits(&image, &state).is_empty())
+            state.is_some_and(|state| !lost_commits(image, &state).is_empty())
         })
     }
 

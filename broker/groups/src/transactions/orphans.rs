@@ -30,14 +30,28 @@ impl TransactionService {
     /// Periodically ends the orphans in the partitions that this node leads. A failure is retried
     /// at the next check.
     pub(super) async fn end_orphans(self: Arc<Self>) {
+        let changes = self.core.log.change_feed();
+        let mut with_open_transactions = BTreeSet::new();
+
         while wait(&self.core, CHECK_INTERVAL).await {
-            for partition in self.core.replication.all_held() {
+            let mut ids = changes.take();
+            ids.append(&mut with_open_transactions);
+
+            for id in ids {
+                let Some(partition) = self.core.log.partition(id) else {
+                    continue;
+                };
                 let ends = partition.ends();
-                if ends.stable_end == ends.committed_end || !self.core.leads(partition.id()) {
+                if ends.stable_end == ends.committed_end {
+                    continue;
+                }
+
+                with_open_transactions.insert(id);
+                if !self.core.leads(id) {
                     continue;
                 }
                 for producer in partition.producers() {
-                    let _ = self.settle(partition.id(), producer.id).await;
+                    let _ = self.settle(id, producer.id).await;
                 }
             }
         }

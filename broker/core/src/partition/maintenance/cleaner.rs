@@ -175,7 +175,7 @@ impl Cleaner {
 
     async fn trim_all(&mut self) {
         let mut for_share = self.share.take_trims();
-        for partition in self.maintenance.partitions.led_partitions() {
+        for partition in self.maintenance.trimmable_partitions(&for_share) {
             let id = partition.id();
             let share = for_share.remove(&id);
             if let Some(trim) = self.maintenance.due_trim(&partition, share)
@@ -274,7 +274,10 @@ impl Cleaner {
         self.metrics.uncleanable.set(self.uncleanable.len() as i64);
         let mut dirtiest: f64 = 0.0;
         let mut best: Option<Candidate> = None;
-        for partition in self.maintenance.partitions.led_partitions() {
+        let partitions = &self.maintenance.partitions;
+        let compacted =
+            partitions.led_partitions_of(|topic| partitions.topic_config(topic).cleanup.compact);
+        for partition in compacted {
             let id = partition.id();
             let (Some(topic), Some(record)) = (image.topic_by_id(id.topic), image.partition(id))
             else {

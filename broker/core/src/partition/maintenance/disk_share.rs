@@ -198,13 +198,12 @@ impl DiskShare {
         let budget =
             space.total / 100 * u64::from(maintenance.node.config.mqtt.created_topics_disk_percent);
         let mut topics: BTreeMap<TopicId, Vec<Partition>> = BTreeMap::new();
-        for partition in maintenance.partitions.led_partitions() {
-            if is_tiered_member(maintenance, &partition).is_some() {
-                topics
-                    .entry(partition.id().topic)
-                    .or_default()
-                    .push(partition);
-            }
+        let is_member = |topic: &Topic| shared_percent(&maintenance.partitions, topic).is_some();
+        for partition in maintenance.partitions.led_partitions_of(is_member) {
+            topics
+                .entry(partition.id().topic)
+                .or_default()
+                .push(partition);
         }
         self.thinned.lock().retain(|id, _| topics.contains_key(id));
         let sizes: Vec<u64> = topics.values().map(|led| size_of_all(led)).collect();

@@ -146,18 +146,18 @@ impl Repacker {
     /// node no longer leads.
     fn survey(&mut self) {
         let image = self.maintenance.node.image();
-        let led = self.maintenance.partitions.led_partitions();
+        let partitions = &self.maintenance.partitions;
+        let led = partitions.led_partitions_of(|topic| {
+            compression(&image, &partitions.topic_config(topic)).is_some()
+        });
         let queued: BTreeSet<PartitionId> = self.queue.iter().copied().collect();
         let mut passed = BTreeSet::new();
         let mut retries = BTreeMap::new();
         let mut known = self.shared.passed.lock();
         for id in led.iter().map(Partition::id) {
-            let Some((topic, record)) = image.topic_by_id(id.topic).zip(image.partition(id)) else {
+            let Some(record) = image.partition(id) else {
                 continue;
             };
-            if compression(&image, &self.maintenance.partitions.topic_config(topic)).is_none() {
-                continue;
-            }
             let mut is_due = false;
             for segment in record
                 .segments

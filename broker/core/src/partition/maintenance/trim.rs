@@ -2,6 +2,8 @@
 //! partition's part of the disk share. Trims run on the cleaner's task, because a partition's
 //! segments must be replaced one at a time.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use mainstem_log::{CompactError, Partition, Replacement};
 use mainstem_metadata::DiskFault;
 use mainstem_record::{Offset, PartitionId, SegmentId};
@@ -29,6 +31,18 @@ pub(super) struct Trim {
 // === impl Maintenance ===
 
 impl Maintenance {
+    /// Returns the led partitions of the topics that have `retention.bytes`, or a trim `for_share`.
+    pub(super) fn trimmable_partitions(
+        &self,
+        for_share: &BTreeMap<PartitionId, ShareTrim>,
+    ) -> Vec<Partition> {
+        let over_share: BTreeSet<_> = for_share.keys().map(|id| id.topic).collect();
+        self.partitions.led_partitions_of(|topic| {
+            let limits = Limits::total(&self.partitions.topic_config(topic), Offset::ZERO);
+            limits.bytes >= 0 || over_share.contains(&topic.id)
+        })
+    }
+
     /// Returns the trim that a partition needs now: for `share` if that is set, and otherwise for
     /// `retention.bytes`. Whole segments are left to retention.
     pub(super) fn due_trim(&self, partition: &Partition, share: Option<ShareTrim>) -> Option<Trim> {
