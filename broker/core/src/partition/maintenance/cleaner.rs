@@ -19,8 +19,8 @@ use mainstem_record::{Member, Offset, PartitionId, SegmentId};
 use mainstem_replication::TooFewCopies;
 
 use super::{
-    Maintenance, age_ms, dated, disk_share::DiskShare, metrics::CleanerMetrics, outgrown,
-    repack::Repacker,
+    Maintenance, age_ms, dated, disk_share::DiskShare, metrics::CleanerMetrics,
+    outgrown::EarlyRolls, repack::Repacker,
 };
 
 /// The first and the longest pause of a partition after a compaction without a result. Such a
@@ -42,8 +42,10 @@ enum NotCommitted {
 }
 
 /// Waits for `log.cleaner.backoff.ms`, which may change meanwhile. Returns early if an upload waits
-/// for a repack, or the disk share waits for a trim. Returns false if the node stops.
-async fn back_off(maintenance: &Maintenance, repacker: &Repacker, share: &DiskShare) -> bool {
+/// for a repack, the disk share waits for a trim, or an internal topic is due for a roll. Returns
+/// false if the node stops.
+async fn back_off(cleaner: &Cleaner, repacker: &Repacker) -> bool {
+    let maintenance = &cleaner.maintenance;
     let node = &maintenance.node;
     let began = node.env.now();
     let configured = node.config.storage.cleaner_backoff_ms;
@@ -51,7 +53,11 @@ async fn back_off(maintenance: &Maintenance, repacker: &Repacker, share: &DiskSh
         let backoff = Duration::from_millis(node.in_force("log.cleaner.backoff.ms", configured));
         let left = backoff.saturating_sub(node.env.now().saturating_sub(began));
         let goes_on = node.sleep_unless_stopped(left.min(PAUSE)).await;
-        if !goes_on || repacker.take_awaited() || share.awaits_trim() || left <= PAUSE {
+
+        let is_awaited = repacker.take_awaited()
+            || cleaner.share.awaits_trim()
+            || cleaner.early_rolls.is_due(maintenance);
+        if !goes_on || is_awaited || left <= PAUSE {
             return goes_on;
         }
     }
@@ -67,8 +73,7 @@ pub(super) struct Cleaner {
     uncleanable: HashMap<PartitionId, Option<SegmentId>>,
     /// The partitions whose last compactions had no result.
     postponed: HashMap<PartitionId, Postponed>,
-    /// The time before which no internal topic is rolled early.
-    next_roll_check: Duration,
+    early_rolls: EarlyRolls,
 }
 
 /// The backoff of a partition whose compaction is postponed.
@@ -110,7 +115,7 @@ impl Cleaner {
             share,
             uncleanable: HashMap::new(),
             postponed: HashMap::new(),
-            next_roll_check: Duration::ZERO,
+            early_rolls: EarlyRolls::default(),
         }
     }
 
@@ -123,7 +128,7 @@ impl Cleaner {
                 () = maintenance.node.stop.cancelled() => return,
                 worked = async { self.round().await | repacker.round().await } => worked,
             };
-            let pause = back_off(&maintenance, &repacker, &self.share);
+            let pause = back_off(&self, &repacker);
             if !worked && !maintenance.hurry_if_space_is_scarce(pause).await {
                 return;
             }
@@ -134,7 +139,7 @@ impl Cleaner {
     /// false if no partition needs compaction, or if the compaction failed.
     pub(super) async fn round(&mut self) -> bool {
         self.trim_all().await;
-        self.roll_outgrown().await;
+        self.early_rolls.run(&self.maintenance).await;
 
         let Some(candidate) = self.choose().await else {
             return false;
@@ -162,14 +167,6 @@ impl Cleaner {
                 self.postpone(id);
                 false
             }
-        }
-    }
-
-    async fn roll_outgrown(&mut self) {
-        let env = &self.maintenance.node.env;
-        if env.now() >= self.next_roll_check {
-            self.maintenance.roll_outgrown().await;
-            self.next_roll_check = env.now() + outgrown::CHECK_INTERVAL_MIN;
         }
     }
 

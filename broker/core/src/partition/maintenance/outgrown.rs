@@ -8,59 +8,100 @@
 use std::time::Duration;
 
 use mainstem_config::TopicConfig;
+use mainstem_env::Timeline;
 use mainstem_log::SegmentInfo;
 use mainstem_record::{Offset, PartitionId, PartitionIndex, SegmentId};
 
-use super::{Maintenance, cleaner::first_dirty};
+use super::{Maintenance, age_ms, cleaner::first_dirty};
 use crate::internal_topics;
 
-/// The shortest interval between two checks, and so between two early rolls of a partition.
-pub(super) const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// A smaller active segment costs a start less than its roll and compaction would cost the cluster.
-const ACTIVE_BYTES_MIN: u64 = 128 << 10;
+const ACTIVE_BYTES_MIN: u64 = 64 << 10;
 /// The lowest dirty ratio at which a partition is rolled early. At a lower one, compaction would
 /// write more than the partition's clients do.
 const DIRTY_RATIO_MIN: f64 = 0.5;
+/// The age before which a segment that is still being written is not rolled early.
+const BUSY_AGE_MS_MIN: i64 = 30_000;
+/// The time without a write after which a roll is unlikely to delay a client.
+const QUIET_MS: i64 = 2_000;
+/// The pause of all early rolls after one has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(30);
 
-// === impl Maintenance ===
+/// Rolls the led partitions of internal topics that have outgrown their live state.
+#[derive(Default)]
+pub(super) struct EarlyRolls {
+    paused_until: Duration,
+}
 
-impl Maintenance {
-    /// Rolls the led partitions of internal topics that have outgrown their live state.
-    pub(super) async fn roll_outgrown(&self) {
-        let image = self.node.image();
+// === impl EarlyRolls ===
+
+impl EarlyRolls {
+    pub(super) fn is_due(&self, maintenance: &Maintenance) -> bool {
+        !self.due_segments(maintenance).is_empty()
+    }
+
+    pub(super) async fn run(&mut self, maintenance: &Maintenance) {
+        for (id, active) in self.due_segments(maintenance) {
+            // The roll has logged its failure.
+            if maintenance.partitions.roll(id, active).await.is_err() {
+                self.paused_until = maintenance.node.env.now() + RETRY_PAUSE;
+            }
+        }
+    }
+
+    fn due_segments(&self, maintenance: &Maintenance) -> Vec<(PartitionId, SegmentId)> {
+        if maintenance.node.env.now() < self.paused_until {
+            return Vec::new();
+        }
+
+        let image = maintenance.node.image();
         let topics = internal_topics::ALL
             .iter()
             .filter_map(|declared| image.topic(declared.name))
             .filter(|topic| topic.internal);
 
+        let mut due = Vec::new();
         for topic in topics {
-            let config = self.partitions.topic_config(topic);
+            let config = maintenance.partitions.topic_config(topic);
             for index in (0..).map(PartitionIndex).take(topic.partitions.len()) {
                 let id = PartitionId {
                     topic: topic.id,
                     index,
                 };
-                if let Some(active) = self.outgrown_segment(id, &config) {
-                    // A failed roll is logged, and retried at the next check.
-                    let _ = self.partitions.roll(id, active).await;
+                if let Some(active) = outgrown_segment(maintenance, id, &config) {
+                    due.push((id, active));
                 }
             }
         }
+        due
+    }
+}
+
+/// Returns the active segment of a partition, if this node should roll that segment now.
+fn outgrown_segment(
+    maintenance: &Maintenance,
+    id: PartitionId,
+    config: &TopicConfig,
+) -> Option<SegmentId> {
+    let node = &maintenance.node;
+    if !maintenance.partitions.leads(id) {
+        return None;
     }
 
-    /// Returns the active segment of a partition, if this node should roll that segment now.
-    fn outgrown_segment(&self, id: PartitionId, config: &TopicConfig) -> Option<SegmentId> {
-        if !self.partitions.leads(id) || !self.node.replication.has_min_insync(id) {
-            return None;
-        }
+    let segments = maintenance.partitions.partition(id).ok()?.segments();
+    let active = segments.last().filter(|last| last.end.is_none())?;
+    let first_dirty = first_dirty(node.image().partition(id)?)?;
 
-        let segments = self.partitions.partition(id).ok()?.segments();
-        let first_dirty = first_dirty(self.node.image().partition(id)?)?;
-        let active = segments.last().filter(|last| last.end.is_none())?;
-        PartitionBytes::of(&segments, first_dirty)
-            .is_roll_due(config)
-            .then_some(active.id)
-    }
+    let is_due = PartitionBytes::of(&segments, first_dirty).is_roll_due(config)
+        && is_old_or_quiet(active, &node.env.timeline())
+        && node.replication.has_min_insync(id);
+    is_due.then_some(active.id)
+}
+
+/// Limits the rate of a busy partition's rolls, each of which pauses appends and changes the
+/// metadata.
+fn is_old_or_quiet(active: &SegmentInfo, time: &Timeline) -> bool {
+    time.age_ms(active.created_wall_ms) >= BUSY_AGE_MS_MIN || age_ms(active, time) >= QUIET_MS
 }
 
 /// The size of a partition's segments, by their state.
@@ -134,7 +175,7 @@ mod tests {
     #[test]
     fn a_partition_is_rolled_once_its_history_outweighs_its_live_state() {
         let config = compacted();
-        assert!(is_due(&config, 0, 0, 128));
+        assert!(is_due(&config, 0, 0, 64));
         assert!(!is_due(&config, 1000, 0, 1000));
         assert!(is_due(&config, 1000, 0, 1001));
         assert!(
@@ -145,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_small_or_idle_partition_is_not_rolled() {
-        assert!(!is_due(&compacted(), 1, 0, 127));
+        assert!(!is_due(&compacted(), 1, 0, 63));
         assert!(!is_due(&compacted(), 0, 0, 0));
     }
 

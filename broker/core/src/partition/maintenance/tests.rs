@@ -137,12 +137,18 @@ async fn dirty_partition_is_compacted_and_merged_and_metadata_knows() {
     assert_eq!(left, expected);
 }
 
-/// Overwrites one key of an internal topic with 200 KB of values, of which the last is `last`.
-async fn overwrite(partition: &Partition, last: &str) {
-    for _ in 0..20 {
-        put(partition, "position", Some(&"x".repeat(10_000)), 5).await;
-    }
-    put(partition, "position", Some(last), 5).await;
+/// Writes 200 KB to one key, and overwrites them with `newest` in the same batch.
+async fn overwrite(partition: &Partition, timestamp: i64) {
+    let records = ["x".repeat(200_000).as_str(), "newest"].map(|value| {
+        let record = EncodedRecord::new(Some(b"position"), Some(value.as_bytes()), []);
+        (record, TimestampMs(timestamp))
+    });
+    let append = Append::Records {
+        records: records.into(),
+        ack: Ack::Durable,
+    };
+    let ticket = partition.append(append).await.expect("a place");
+    ticket.await.expect("appended");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -159,8 +165,8 @@ async fn an_internal_topic_shrinks_to_its_live_state_and_keeps_its_configs_and_t
 
     put(&partition, "ended", Some("claim"), 5).await;
     put(&partition, "ended", None, 5).await;
-    overwrite(&partition, "newest").await;
-    overwrite(&user_partition, "newest").await;
+    overwrite(&partition, 5).await;
+    overwrite(&user_partition, 5).await;
 
     // The node's own cleaner may be at work too, so only the outcome counts.
     let deadline = core.env.now() + Duration::from_secs(20);
@@ -171,7 +177,7 @@ async fn an_internal_topic_shrinks_to_its_live_state_and_keeps_its_configs_and_t
     }
     let live = vec![
         (1, "ended".to_owned(), None),
-        (22, "position".to_owned(), Some("newest".to_owned())),
+        (3, "position".to_owned(), Some("newest".to_owned())),
     ];
     assert_eq!(all(&partition).await, live);
     assert_eq!(configs(), created_with);
@@ -181,6 +187,11 @@ async fn an_internal_topic_shrinks_to_its_live_state_and_keeps_its_configs_and_t
     put(&partition, "position", Some("later"), 5).await;
     cleaner(&core).round().await;
     assert_eq!(active(&core, id), open, "a trickle causes no roll");
+
+    // The newest record stays younger than any pause of this test.
+    overwrite(&partition, core.env.wall_ms() + 600_000).await;
+    cleaner(&core).round().await;
+    assert_eq!(active(&core, id), open, "a young, busy segment");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
