@@ -109,32 +109,58 @@ impl Replayed {
             if let Some(group) = self.groups.get_mut(&*name) {
                 group.offsets.end_transaction(producer, commit);
             }
+            self.forget_if_empty(&name);
+        }
+    }
+
+    /// Removes a group of which nothing is left. A standby replays for as long as the node runs,
+    /// and would otherwise keep every group that has ever existed.
+    fn forget_if_empty(&mut self, name: &str) {
+        if self.groups.get(name).is_some_and(StoredGroup::is_empty) {
+            self.groups.remove(name);
         }
     }
 
     /// Applies the next record. A record with a `producer` is pending until that producer's marker.
     fn take(&mut self, at: Offset, key: &[u8], value: Option<&[u8]>, producer: Option<ProducerId>) {
-        match store::decode(key, value) {
+        let entry = match store::decode(key, value) {
+            Ok(entry) => entry,
             Err(error) => {
                 self.unreadable += 1;
                 tracing::debug!(offset = at.0, %error, "failed to decode group record");
+                return;
             }
-            Ok(Entry::Group { group, value }) => {
+        };
+        if value.is_some() {
+            return self.apply(at, entry, producer);
+        }
+
+        let (Entry::Group { group, .. }
+        | Entry::Consumer { group, .. }
+        | Entry::Offset { group, .. }) = &entry;
+        let name = group.clone();
+        self.apply(at, entry, producer);
+        self.forget_if_empty(&name);
+    }
+
+    fn apply(&mut self, at: Offset, entry: Entry, producer: Option<ProducerId>) {
+        match entry {
+            Entry::Group { group, value } => {
                 self.groups.entry(group).or_default().classic = value;
             }
-            Ok(Entry::Consumer { group, record }) => {
+            Entry::Consumer { group, record } => {
                 self.groups
                     .entry(group)
                     .or_default()
                     .consumer
                     .replay(record);
             }
-            Ok(Entry::Offset {
+            Entry::Offset {
                 group,
                 topic,
                 partition,
                 value,
-            }) => {
+            } => {
                 if let Some(producer) = producer {
                     self.open
                         .entry(producer)
@@ -157,6 +183,65 @@ impl Replayed {
                     }
                 }
             }
+        }
+    }
+}
+
+// === impl StoredGroup ===
+
+impl StoredGroup {
+    fn is_empty(&self) -> bool {
+        self.classic.is_none()
+            && self.offsets.is_empty()
+            && self.consumer == ConsumerGroupState::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_record::{LeaderEpoch, PartitionIndex};
+
+    use super::*;
+    use crate::groups::store::StoredOffset;
+
+    fn write_offset(replayed: &mut Replayed, topic: &str, exists: bool, by: Option<ProducerId>) {
+        let stored = StoredOffset {
+            offset: Offset(7),
+            leader_epoch: LeaderEpoch(0),
+            metadata: String::new(),
+            commit_ms: 0,
+        };
+        let key = store::offset_key("group", topic, PartitionIndex(0)).expect("key");
+        let value = exists.then(|| store::offset_value(&stored).expect("value"));
+        replayed.take(Offset::ZERO, &key, value.as_deref(), by);
+    }
+
+    #[test]
+    fn a_group_is_forgotten_with_its_last_record() {
+        let mut replayed = Replayed::default();
+        write_offset(&mut replayed, "first", true, None);
+        write_offset(&mut replayed, "second", true, None);
+
+        write_offset(&mut replayed, "first", false, None);
+        assert_eq!(replayed.groups.len(), 1);
+        write_offset(&mut replayed, "second", false, None);
+        assert_eq!(replayed.groups.len(), 0);
+
+        let key = store::group_key("group").expect("key");
+        replayed.take(Offset::ZERO, &key, None, None);
+        assert_eq!(replayed.groups.len(), 0, "a tombstone alone");
+    }
+
+    #[test]
+    fn a_group_with_only_pending_offsets_stays_unless_their_transaction_aborts() {
+        for (commits, groups) in [(true, 1), (false, 0)] {
+            let mut replayed = Replayed::default();
+            write_offset(&mut replayed, "first", true, Some(ProducerId(1)));
+            write_offset(&mut replayed, "second", false, None);
+            assert_eq!(replayed.groups.len(), 1);
+
+            replayed.end_transaction(ProducerId(1), commits);
+            assert_eq!(replayed.groups.len(), groups);
         }
     }
 }
