@@ -93,8 +93,8 @@ impl<'de> Visitor<'de> for EnvelopeVisitor {
         }
 
         let format = format.ok_or_else(|| A::Error::missing_field("format"))?;
-        let command = command.ok_or_else(|| A::Error::missing_field("command"))?;
-        let command = command.decode(format).map_err(A::Error::custom)?;
+        let stored = command.ok_or_else(|| A::Error::missing_field("command"))?;
+        let command = stored.decode(format).map_err(A::Error::custom)?;
         Ok(Envelope::new(command))
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     command::{Applied, Command},
     error::StoreError,
     log::MetadataLog,
-    store::{Durability, Key, MemoryStore, Store},
+    store::{Durability, Key, MemoryDisk, MemoryStore, Store},
 };
 
 /// Makes a fresh store for each test of openraft's suite; `G` holds what it lies on.
@@ -177,8 +177,8 @@ async fn the_log_is_trimmed_behind_a_snapshot_and_a_restart_needs_no_more() {
 
 #[tokio::test]
 async fn a_few_large_entries_cause_a_snapshot_and_a_purge_across_restarts() {
-    let store = memory();
-    let stored_entries = || store.read(0, u64::MAX, usize::MAX).expect("read").len();
+    let disk = MemoryDisk::default();
+    let open = || Arc::new(MemoryStore::new(disk.clone())) as Arc<dyn Store>;
     // The command is rejected, and takes its room in the log all the same.
     let large = Command::SetClusterId {
         cluster_id: "x".repeat(1 << 20),
@@ -186,16 +186,18 @@ async fn a_few_large_entries_cause_a_snapshot_and_a_purge_across_restarts() {
 
     // No run alone writes a budget of bytes.
     for _ in 0..7 {
-        let (log, _) = start(&store).await;
+        let (log, _) = start(&open()).await;
         log.propose(Command::AllocateProducerIds { count: 1 }, None)
             .await
             .expect("propose");
         for _ in 0..3 {
             let _ = log.propose(large.clone(), None).await;
         }
-        stop(&log).await;
+        log.close().await.expect("close");
     }
 
+    let store = open();
+    let stored_entries = || store.read(0, u64::MAX, usize::MAX).expect("read").len();
     let (log, published) = start(&store).await;
     let deadline = log.env.now() + Duration::from_secs(20);
     while stored_entries() > 18 {
@@ -203,8 +205,8 @@ async fn a_few_large_entries_cause_a_snapshot_and_a_purge_across_restarts() {
         log.env.sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(published.image().next_producer_id, 7);
-    stop(&log).await;
-    check(&*store).expect("sound");
+    log.close().await.expect("close");
+    check(&*open()).expect("sound");
 }
 
 #[tokio::test]
