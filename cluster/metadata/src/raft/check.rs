@@ -31,8 +31,9 @@ const CHECKED_KEYS: [Key; 5] = [
 pub(crate) struct CheckedContent {
     /// True if no vote was ever stored, so nothing was committed.
     pub(crate) is_blank: bool,
-    /// The snapshot's state, with the entries applied that are known to be committed.
-    pub(super) state: AppliedState,
+    /// The snapshot's state, with the entries applied that are known to be committed. It is
+    /// boxed because every future of the start holds it.
+    pub(super) state: Box<AppliedState>,
     /// The last entry of the stored snapshot.
     pub(super) snapshot_covers: Option<LogId>,
     pub(super) snapshot_bytes: usize,
@@ -95,7 +96,7 @@ pub(crate) fn check(store: &dyn Store) -> Result<CheckedContent, StoreError> {
 
     Ok(CheckedContent {
         is_blank: vote.is_none(),
-        state,
+        state: Box::new(state),
         snapshot_covers,
         snapshot_bytes: store.get(Key::SnapshotData)?.map_or(0, |data| data.len()),
         sizes,

@@ -185,7 +185,7 @@ impl RaftLog {
             env.clone(),
             Arc::clone(&store),
             Arc::clone(&published),
-            content.state,
+            *content.state,
             content.snapshot_covers,
         );
         let mut log = LogStore::new(
