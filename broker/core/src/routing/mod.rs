@@ -10,7 +10,7 @@
 //! records are read from other replicas ([`remote_read`]) or from the object store
 //! (`tier::stored`). A reader with filters gets only matching records from each source
 //! ([`selecting`]), and a tail that only MQTT subscribers read gets only their records
-//! ([`interest`]).
+//! ([`interest`]). Callers that need a leader's end offsets share their requests ([`leader_ends`]).
 //!
 //! The messages between nodes are in [`wire`], and the handlers are in [`serve_reads`],
 //! [`serve_tails`] and [`serve_appends`].
@@ -21,6 +21,7 @@ mod forward;
 #[cfg(test)]
 mod golden;
 mod interest;
+mod leader_ends;
 mod matching;
 mod open_transactions;
 mod read_wire;
@@ -62,6 +63,7 @@ pub(crate) use self::{
 };
 pub use self::{interest::Omitted, matching::Lookup, reader::Reader};
 use self::{
+    leader_ends::EndsRequests,
     rounds::Rounds,
     tail::Tails,
     wire::{Guard, Item},
@@ -129,6 +131,7 @@ pub struct Access {
     /// The number of further batches that may be forwarded to each leader now.
     call_credits: DashMap<BrokerId, Arc<Semaphore>>,
     tails: Arc<Tails>,
+    ends: Arc<EndsRequests>,
     /// The readers that wait at the end of a partition, whose replicas may move meanwhile.
     waiting_readers: Arc<PartitionWaiters>,
     /// See [`Routing::take_awaited_topics`].
@@ -210,8 +213,9 @@ impl Enqueued {
 // === impl Access ===
 
 impl Access {
-    fn new(peers: Peers) -> Self {
+    fn new(node: &Arc<LocalNode>, peers: Peers) -> Self {
         Self {
+            ends: EndsRequests::new(node.clone(), peers.clone()),
             peers,
             waiting_readers: Arc::default(),
             forwarders: DashMap::default(),
@@ -253,7 +257,7 @@ impl Routing {
         partitions: Arc<Partitions>,
         tiering: Arc<Tiering>,
     ) -> Self {
-        let access = node.peers.clone().map(Access::new);
+        let access = node.peers.clone().map(|peers| Access::new(&node, peers));
         Self {
             rounds: Rounds::new(node.clone()),
             node,

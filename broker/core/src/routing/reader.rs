@@ -234,16 +234,16 @@ impl Routing {
         Some(found.map_or(end, |(offset, _)| offset.min(end)))
     }
 
-    /// Returns the leader's current end offsets.
+    /// Returns the leader's current end offsets. Callers that wait at the same time share a request,
+    /// so the ends of many partitions should be awaited together.
     pub(crate) fn leader_ends(&self, id: PartitionId) -> BoxFuture<'_, Result<Ends, ErrorCode>> {
         Box::pin(async move {
             match self.leader(id) {
                 Leader::Here(partition) => Ok(partition.ends()),
                 Leader::At(leader) => {
-                    let answer = self.ask(leader, ReadRequest::Ends(id)).await;
-                    answer
-                        .map(|answer| answer.ends)
-                        .ok_or(ErrorCode::LeaderNotAvailable)
+                    let access = self.access().ok_or(ErrorCode::LeaderNotAvailable)?;
+                    let ends = access.ends.ask(leader, id).await;
+                    ends.ok_or(ErrorCode::LeaderNotAvailable)
                 }
                 Leader::Nobody => Err(ErrorCode::LeaderNotAvailable),
                 Leader::Unknown => Err(ErrorCode::UnknownTopicOrPartition),

@@ -11,7 +11,7 @@ use mainstem_record::Offset;
 use super::{
     Leader, Routing,
     charged::{charged, reserve_read},
-    is_missing_locally, open_transactions,
+    is_missing_locally, leader_ends, open_transactions,
     read_wire::{Answer, ReadRequest},
     remote_read::shorter_damage,
     remote_select, serve_tails,
@@ -35,6 +35,9 @@ pub(super) fn serve(routing: &Arc<Routing>) {
 
 async fn reply(routing: Weak<Routing>, call: Incoming) -> Reply {
     let routing = routing.upgrade().ok_or_else(not_here)?;
+    if let Some(partitions) = leader_ends::decode(&call.body) {
+        return Ok(leader_ends::answer(&routing, &partitions));
+    }
     if let Some((id, since)) = super::evicted_qos2::decode(&call.body) {
         let answer = routing.evicted_qos2_here(id, since).await;
         return Ok(answer.ok_or_else(not_here)?.encode());

@@ -249,7 +249,7 @@ impl Retained {
     async fn call(&self, leader: BrokerId, partitions: &[PartitionId]) -> Option<JoinAnswer> {
         let body = codec::encode(VERSION, partitions);
         let peers = self.core.access()?.peers();
-        let call = peers.call(leader, Service::MQTT_RETAINED, body, CALL_TIMEOUT);
+        let call = peers.call_when_free(leader, Service::MQTT_RETAINED, body, CALL_TIMEOUT);
         codec::decode(VERSION, &call.await.ok()?)
     }
 

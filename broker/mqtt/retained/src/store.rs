@@ -4,12 +4,11 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
     sync::Arc,
-    time::Duration,
 };
 
 use futures_util::future::join_all;
 use mainstem_broker_core::{
-    Core, ErrorCode,
+    Core,
     coordinator::{InternalTopic, KeyValue},
 };
 use mainstem_broker_mqtt_base::{
@@ -27,22 +26,12 @@ use crate::limits::{RETAINED_BATCH_BYTES, RETAINED_WAIT_MAX};
 pub(super) struct RetainedStore {
     pub(super) topic: InternalTopic,
     applied: Vec<watch::Sender<Offset>>,
-    /// The last answer of each partition's leader. The lock is held while the leader is asked.
-    leader_ends: Vec<tokio::sync::Mutex<Option<LeaderEnd>>>,
     /// The end of this node's own writes in each partition.
     written: Mutex<Written>,
     /// The partitions for which a wait has timed out, and which have not advanced since.
     silent: Mutex<BTreeSet<PartitionIndex>>,
     /// Held while the silent partitions are tried again.
     probing: tokio::sync::Mutex<()>,
-}
-
-/// The committed end that a partition's leader has reported.
-#[derive(Clone, Copy)]
-struct LeaderEnd {
-    /// The monotonic time at which the request began.
-    asked_at: Duration,
-    end: Offset,
 }
 
 /// Records to append, in batches by partition.
@@ -122,10 +111,8 @@ impl Writes {
 impl RetainedStore {
     pub(super) fn new(topic: InternalTopic) -> Self {
         let applied = (0..topic.partition_count()).map(|_| watch::channel(Offset::ZERO).0);
-        let leader_ends = (0..topic.partition_count()).map(|_| tokio::sync::Mutex::default());
         Self {
             applied: applied.collect(),
-            leader_ends: leader_ends.collect(),
             written: Mutex::default(),
             silent: Mutex::default(),
             probing: tokio::sync::Mutex::default(),
@@ -286,7 +273,7 @@ impl RetainedStore {
         }
         let asking = async {
             loop {
-                match self.leader_end(index).await {
+                match core.leader_end(id).await {
                     Ok(end) => return end,
                     Err(_) => core.env.sleep(RETRY_PAUSE).await,
                 }
@@ -296,23 +283,6 @@ impl RetainedStore {
             Ok(end) if self.wait_until(index, end).await => Ok(()),
             _ => Err(self.unavailable(index, &"timed out waiting for retained messages to load")),
         }
-    }
-
-    /// Returns a partition's committed end, from a request that began after this call. All callers
-    /// that arrive during one request share the next one.
-    async fn leader_end(&self, index: PartitionIndex) -> Result<Offset, ErrorCode> {
-        let core = self.core();
-        let called_at = core.env.now();
-        let mut last = self.leader_ends[index.0.unsigned_abs() as usize]
-            .lock()
-            .await;
-        if let Some(shared) = last.filter(|last| last.asked_at > called_at) {
-            return Ok(shared.end);
-        }
-        let asked_at = core.env.now();
-        let end = core.leader_end(self.topic.partition_id(index)).await?;
-        *last = Some(LeaderEnd { asked_at, end });
-        Ok(end)
     }
 
     /// Calls [`RetainedStore::reach`] for several partitions at the same time. Once a wait for a

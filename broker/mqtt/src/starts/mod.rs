@@ -1,12 +1,13 @@
 //! Finds the offset at which a new subscription begins in each partition. The start must lie above
 //! every acknowledged publish and below every later one, except that open transactions are
-//! delivered whole. The local replica answers where it can, and the leader is asked otherwise.
+//! delivered whole. The local replica answers where it can, and the leader is asked otherwise. All
+//! partitions are asked for at the same time, so that those of one leader share a request.
 
 mod retained;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt, future::try_join_all, stream::FuturesUnordered};
 use mainstem_broker_core::{
     Core, ErrorCode,
     routing::{Leader, Reader},
@@ -44,6 +45,16 @@ struct Start {
     partition: PartitionId,
     offset: Offset,
     open: Vec<OpenTransaction>,
+}
+
+/// A partition in which a new subscription's start is not known without a wait.
+struct Unsettled<'a> {
+    topic: &'a Topic,
+    id: PartitionId,
+    /// `None` if the partition is not open yet.
+    reader: Option<Reader>,
+    /// False if the subscription may begin at a lower bound, should the leader not answer in time.
+    is_required: bool,
 }
 
 /// Whether a filter has wildcards, or names a topic that a route matches or has matched.
@@ -151,45 +162,94 @@ impl StartFinder {
     /// because a Kafka producer may write a key to any partition.
     pub(crate) async fn find(&self, image: &Image, filter: &str) -> Result<Starts, PublishError> {
         let mut all = Vec::new();
-        let mut others = Vec::new();
-        let mut may_ask = true;
+        let mut unsettled = Vec::new();
         for topic in self.router.relevant_topics(image, [filter]) {
             let has_last_values = self.retained.retains_last_values(topic);
             all.reserve(topic.partitions.len());
             for id in partitions_of(topic) {
-                if !has_last_values && let Some(end) = self.settled_end(id) {
+                let reader = self.core.reader(id).ok();
+                if !has_last_values
+                    && let Some(reader) = &reader
+                    && let Some(end) = self.settled_end(id, reader)
+                {
                     all.push(Start::at(id, end));
                     continue;
                 }
-                if self.core.leads(id) || self.depends_on(image, filter, id) {
-                    all.extend(self.start_in(topic, id, &mut may_ask).await?)
-                } else {
-                    others.push(self.start_soon(topic, id))
-                }
+                unsettled.push(Unsettled {
+                    topic,
+                    id,
+                    reader,
+                    is_required: self.core.leads(id) || self.depends_on(image, filter, id),
+                });
             }
         }
-        let mut unanswered = Vec::new();
-        for found in join_all(others).await {
-            match found {
-                Ok(start) => all.extend(start),
-                Err(id) => {
-                    let start = self.lowest_start(image, id);
-                    if has_moved_from(image, filter, id, start) {
-                        let code = ErrorCode::LeaderNotAvailable;
-                        return Err(self.publisher.unavailable(id, &code));
-                    }
-                    all.push(Start::at(id, start));
-                    unanswered.push(id);
-                }
+        if unsettled.is_empty() {
+            return Ok(Starts::new(all, Vec::new()));
+        }
+
+        let unanswered = self.add_starts(&unsettled, &mut all).await?;
+        for &id in &unanswered {
+            let start = self.lowest_start(image, id);
+            if has_moved_from(image, filter, id, start) {
+                let code = ErrorCode::LeaderNotAvailable;
+                return Err(self.publisher.unavailable(id, &code));
             }
+            all.push(Start::at(id, start));
         }
         Ok(Starts::new(all, unanswered))
     }
 
+    /// Adds the starts in `partitions` to `all`, and returns the partitions that have not answered.
+    /// Once the required partitions have answered, the others get [`OTHER_PARTITIONS_WAIT`].
+    async fn add_starts(
+        &self,
+        partitions: &[Unsettled<'_>],
+        all: &mut Vec<Start>,
+    ) -> Result<Vec<PartitionId>, PublishError> {
+        let mut searches = FuturesUnordered::new();
+        for (position, partition) in partitions.iter().enumerate() {
+            searches.push(async move { (position, self.search(partition).await) });
+        }
+
+        let mut is_answered = vec![false; partitions.len()];
+        let mut keep = |position: usize, start: Option<Start>| {
+            is_answered[position] = true;
+            all.extend(start);
+        };
+
+        let mut required_left = partitions.iter().filter(|one| one.is_required).count();
+        while required_left > 0
+            && let Some((position, found)) = searches.next().await
+        {
+            if partitions[position].is_required {
+                keep(position, found?);
+                required_left -= 1;
+            } else if let Ok(start) = found {
+                keep(position, start);
+            }
+        }
+
+        let others = async {
+            while let Some((position, found)) = searches.next().await {
+                if let Ok(start) = found {
+                    keep(position, start);
+                }
+            }
+        };
+        // After a timeout, `is_answered` shows which partitions are missing.
+        let _ = self.core.env.timeout(OTHER_PARTITIONS_WAIT, others).await;
+
+        Ok(partitions
+            .iter()
+            .zip(is_answered)
+            .filter(|(_, is_answered)| !is_answered)
+            .map(|(partition, _)| partition.id)
+            .collect())
+    }
+
     /// Returns a new subscription's start offset in a partition, if no wait is needed to find it.
     /// That is the end of a local in-sync replica whose records are all committed and decided.
-    fn settled_end(&self, id: PartitionId) -> Option<Offset> {
-        let reader = self.core.reader(id).ok()?;
+    fn settled_end(&self, id: PartitionId, reader: &Reader) -> Option<Offset> {
         let ends = reader.ends();
         let is_settled = ends.stable_end == ends.log_end
             && reader.local().is_some()
@@ -198,21 +258,22 @@ impl StartFinder {
         is_settled.then_some(ends.log_end)
     }
 
-    /// Finds a new subscription's start in a partition as [`StartFinder::start_in`] does, with a
-    /// short timeout. The error is the partition that did not answer.
-    async fn start_soon(
-        &self,
-        topic: &Topic,
-        id: PartitionId,
-    ) -> Result<Option<Start>, PartitionId> {
-        let limit = match self.core.leader(id) {
-            Leader::Nobody => Duration::ZERO,
-            _ => OTHER_PARTITIONS_WAIT,
-        };
-        let mut may_ask = true;
-        let start = self.start_in(topic, id, &mut may_ask);
-        let found = self.core.env.timeout(limit, start).await;
-        found.ok().and_then(Result::ok).ok_or(id)
+    /// Returns a new subscription's start in a partition, or `None` if the partition is gone. Only a
+    /// required partition is waited for while it has no leader.
+    async fn search(&self, partition: &Unsettled<'_>) -> Result<Option<Start>, PublishError> {
+        let Unsettled { topic, id, .. } = *partition;
+        if let Some(reader) = &partition.reader {
+            return Ok(Some(self.start_in(topic, id, reader).await));
+        }
+
+        if !partition.is_required && matches!(self.core.leader(id), Leader::Nobody) {
+            let code = ErrorCode::LeaderNotAvailable;
+            return Err(self.publisher.unavailable(id, &code));
+        }
+        match self.open_reader(id).await? {
+            Some(reader) => Ok(Some(self.start_in(topic, id, &reader).await)),
+            None => Ok(None),
+        }
     }
 
     /// Returns a safe start offset for a new subscription in a partition whose leader does not
@@ -235,21 +296,27 @@ impl StartFinder {
         start.max(self.retained.passed(id))
     }
 
-    /// Returns the current end offset of each partition of a Kafka topic. `may_ask` allows asking
-    /// the leaders, and is cleared once one does not answer.
+    /// Returns the current end offset of each partition of a Kafka topic.
     pub(crate) async fn ends_of(
         &self,
         topic: &Topic,
-        may_ask: &mut bool,
     ) -> Result<Vec<(PartitionId, Offset)>, PublishError> {
-        let mut ends = Vec::new();
-        for id in partitions_of(topic) {
-            if let Some(reader) = self.open_reader(id).await? {
-                let (end, _) = self.present_ends(id, &reader, may_ask).await;
-                ends.push((id, self.retained.start_of(topic, id, end).await));
-            }
-        }
-        Ok(ends)
+        let ends = try_join_all(partitions_of(topic).map(|id| self.end_of(topic, id))).await?;
+        Ok(ends.into_iter().flatten().collect())
+    }
+
+    /// Returns a partition with its current end offset, or `None` if the partition is gone.
+    async fn end_of(
+        &self,
+        topic: &Topic,
+        id: PartitionId,
+    ) -> Result<Option<(PartitionId, Offset)>, PublishError> {
+        let Some(reader) = self.open_reader(id).await? else {
+            return Ok(None);
+        };
+
+        let (end, _) = self.present_ends(id, &reader, &mut false).await;
+        Ok(Some((id, self.retained.start_of(topic, id, end).await)))
     }
 
     /// Opens a reader of a partition in order to find a new subscription's start offset. Returns
@@ -265,31 +332,26 @@ impl StartFinder {
 
     /// Returns a new subscription's start in one partition: the current end, or an earlier offset
     /// for the transactions that are open there (I-MQTT-10).
-    async fn start_in(
-        &self,
-        topic: &Topic,
-        partition: PartitionId,
-        may_ask: &mut bool,
-    ) -> Result<Option<Start>, PublishError> {
-        let Some(reader) = self.open_reader(partition).await? else {
-            return Ok(None);
-        };
-        let (end, stable) = self.present_ends(partition, &reader, may_ask).await;
+    async fn start_in(&self, topic: &Topic, partition: PartitionId, reader: &Reader) -> Start {
+        let mut is_leader_silent = false;
+        let (end, stable) = self
+            .present_ends(partition, reader, &mut is_leader_silent)
+            .await;
         if stable >= end
             || self.retained.reads_uncommitted(topic)
             || self.retained.is_last_value(partition)
         {
             let start = self.retained.start_of(topic, partition, end).await;
-            return Ok(Some(Start::at(partition, start)));
+            return Start::at(partition, start);
         }
-        let found = if *may_ask || reader.local().is_some() {
+        let found = if !is_leader_silent || reader.local().is_some() {
             Box::pin(reader.open_transactions(end)).await
         } else {
             None
         };
         // Delivering earlier messages is better than delivering half a transaction.
         let Some(OpenAtEnd { end, transactions }) = found else {
-            return Ok(Some(Start::at(partition, stable)));
+            return Start::at(partition, stable);
         };
         let firsts = transactions.iter().map(|(_, first)| *first);
         let offset = firsts.min().unwrap_or(end);
@@ -301,11 +363,11 @@ impl StartFinder {
                 first,
                 end,
             });
-        Ok(Some(Start {
+        Start {
             partition,
             offset,
             open: open.collect(),
-        }))
+        }
     }
 
     /// Returns the end of a partition at which a new subscription may start, which lies above every
@@ -313,13 +375,13 @@ impl StartFinder {
     ///
     /// An in-sync replica has all acknowledged records. So the leader is asked only if there is no
     /// local in-sync replica, or if that replica has records that are not known to be committed.
-    /// Once a leader has not answered, `may_ask` is cleared and no leader is asked any more,
-    /// because a client is waiting.
+    /// `is_leader_silent` is set if the leader has not answered. That leader should not be asked
+    /// again, because a client is waiting.
     async fn present_ends(
         &self,
         id: PartitionId,
         reader: &Reader,
-        may_ask: &mut bool,
+        is_leader_silent: &mut bool,
     ) -> (Offset, Offset) {
         let ends = reader.ends();
         // The retained index may know a record before the local log does, or the log may have lost
@@ -335,15 +397,13 @@ impl StartFinder {
         let mut limit = ends.log_end;
         // Without the leader, only a transaction that is known here counts.
         let mut open_from = Some(ends.stable_end).filter(|at| *at < ends.committed_end);
-        if *may_ask {
-            match self.core.leader_ends(id).await {
-                Ok(led) if may_lag => {
-                    let end = led.committed_end.max(ends.committed_end);
-                    return (end, led.stable_end.max(ends.stable_end));
-                }
-                Ok(led) => (limit, open_from) = (led.committed_end, Some(led.stable_end)),
-                Err(_) => *may_ask = !matches!(self.core.leader(id), Leader::At(_)),
+        match self.core.leader_ends(id).await {
+            Ok(led) if may_lag => {
+                let end = led.committed_end.max(ends.committed_end);
+                return (end, led.stable_end.max(ends.stable_end));
             }
+            Ok(led) => (limit, open_from) = (led.committed_end, Some(led.stable_end)),
+            Err(_) => *is_leader_silent = matches!(self.core.leader(id), Leader::At(_)),
         }
         let end = ends.committed_end.max(passed.min(limit));
         (end, open_from.unwrap_or(end))

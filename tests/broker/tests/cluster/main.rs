@@ -15,6 +15,7 @@ mod restore;
 mod retained;
 mod rights;
 mod sessions;
+mod shared_ends;
 mod stale_leader;
 mod thin_line;
 

@@ -12,7 +12,7 @@ use mainstem_record::{
     BatchBuilder, BatchOptions, LeaderEpoch, Offset, PartitionIndex, ProducerEpoch, ProducerId,
     Sequence, TimestampMs,
 };
-use mainstem_simulation::{HostId, Process, SimFs, World};
+use mainstem_simulation::{HostId, Process, SimFs, World, metric_sum};
 use tokio::sync::oneshot;
 
 const SECRET: &str = "a secret of sixteen bytes or more";
@@ -29,6 +29,8 @@ pub(crate) struct Node {
     pub(crate) metadata: Metadata,
     pub(crate) process: Process,
     pub(crate) fs: SimFs,
+    /// Returns the number of calls that the node has made on the data lane.
+    pub(crate) data_calls: Box<dyn Fn() -> u64 + Send + Sync>,
 }
 
 pub(crate) struct Cluster {
@@ -89,7 +91,13 @@ fn start(world: &World, id: i32, number: u64, config: Arc<Config>) -> oneshot::R
 
 async fn run_node(process: Process, fs: SimFs, config: Arc<Config>) -> Node {
     let node = mainstem_test_rig::start(process.env.clone(), config).await;
+    let registry = node.registry.clone();
+    let data_calls = move || {
+        let calls = metric_sum(&registry, "mainstem_peers_calls_total", Some("data"));
+        calls.unwrap_or(0.0) as u64
+    };
     Node {
+        data_calls: Box::new(data_calls),
         broker: node.broker.expect("a broker"),
         metadata: node.metadata,
         process,

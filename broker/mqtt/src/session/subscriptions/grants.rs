@@ -232,11 +232,7 @@ impl Subscriptions {
             let known = match ends.0.remove(&topic.id) {
                 Some(known) => known,
                 // Without a leader, the session resumes at its cursor and misses nothing.
-                None => self
-                    .starts
-                    .ends_of(topic, &mut true)
-                    .await
-                    .unwrap_or_default(),
+                None => self.starts.ends_of(topic).await.unwrap_or_default(),
             };
             opened.extend_from_slice(&known);
             ends.0.insert(topic.id, known);
