@@ -20,6 +20,7 @@
 
 mod contact;
 mod controller;
+mod delay_limit;
 mod gateway;
 mod host;
 pub mod machine;

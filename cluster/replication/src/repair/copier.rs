@@ -103,7 +103,11 @@ impl<H: RepairHost> RepairInner<H> {
     ) -> Result<(), NotCopied> {
         let asked = |error| NotCopied::Ask { from, error };
         let missing: Vec<u32> = copy.missing().collect();
-        let chunk = |number| fetch(&self.asker, place, from, number);
+        let segment_bytes = copy.bytes();
+        let chunk = |number| {
+            let rest = segment_bytes.saturating_sub(u64::from(number) * CHUNK_BYTES);
+            self.fetch_in_slices(place, from, number, rest.min(CHUNK_BYTES))
+        };
         let mut numbers = missing.into_iter();
         let Some(mut number) = numbers.next() else {
             return Ok(());

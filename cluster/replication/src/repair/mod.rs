@@ -33,6 +33,7 @@ mod rebuild;
 mod remnant;
 mod remote_read;
 mod serve;
+mod slices;
 mod spread;
 mod stage;
 mod tail;
@@ -53,7 +54,7 @@ use mainstem_env::Env;
 use mainstem_log::{AppendTicket, Log, Moved, Partition, Remnant};
 use mainstem_metadata::{Image, RemoveCopy, SegmentCopy, Topic};
 use mainstem_peers::{Peers, Service};
-use mainstem_record::{Member, Offset, PartitionId, SegmentId};
+use mainstem_record::{BrokerId, Member, Offset, PartitionId, SegmentId};
 use parking_lot::Mutex;
 use prometheus::Registry;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -64,7 +65,9 @@ pub use self::{
     rebuild::{TieredCopies, TieredCopy},
     spread::TooFewCopies,
 };
-use crate::{host::NotAppended, machine::FenceAnswer, throttle::Throttle};
+use crate::{
+    delay_limit::SharedDelayLimit, host::NotAppended, machine::FenceAnswer, throttle::Throttle,
+};
 
 /// The dynamic broker configs that override [`RepairOptions::copy_rate`] and [`RepairOptions::serve_rate`].
 const COPY_RATE_CONFIG: &str = mainstem_config::THROTTLE_KEYS[0];
@@ -130,6 +133,8 @@ struct RepairInner<H> {
     asker: CopyClient,
     metrics: Metrics,
     copying: Throttle,
+    /// The limit on the slices in flight from each broker ([`slices`]).
+    delay_limits: Mutex<BTreeMap<BrokerId, Arc<SharedDelayLimit>>>,
     offline_max: Duration,
     /// The segments for which a fetch is in flight ([`tail::FetchGuard`]).
     fetching: Mutex<BTreeSet<SegmentId>>,
@@ -173,6 +178,7 @@ impl<H: RepairHost> Repair<H> {
             asker: CopyClient::new(peers.cloned()),
             metrics,
             copying: throttle(env, host, COPY_RATE_CONFIG, options.copy_rate),
+            delay_limits: Mutex::default(),
             offline_max: options.offline_max,
             fetching: Mutex::default(),
             staged: Mutex::default(),

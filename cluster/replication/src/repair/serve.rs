@@ -69,7 +69,9 @@ impl<H: RepairHost> CopyService<H> {
         let window = self.window_of(from);
         // A seal waits for tails and producer state, so those never wait for room.
         let _reserved = match question.asked {
-            Asked::Chunk { .. } => Some(window.reserve(CHUNK_BYTES as usize).await),
+            Asked::Chunk { .. } | Asked::ChunkSlice { .. } => {
+                Some(window.reserve(CHUNK_BYTES as usize).await)
+            }
             Asked::Batches { bytes_max, .. } => Some(window.reserve(bounded(bytes_max)).await),
             _ => None,
         };
@@ -116,6 +118,17 @@ impl<H: RepairHost> CopyService<H> {
                 let chunk = log.read_chunk(segment, number).await.map_err(unread)?;
                 self.throttle.take(chunk.len()).await;
                 Ok(CopyAnswer::Chunk(chunk).encode())
+            }
+            Asked::ChunkSlice {
+                number,
+                position,
+                bytes_max,
+            } => {
+                let chunk = log.read_chunk(segment, number).await.map_err(unread)?;
+                let mut slice = chunk.slice(chunk.len().min(position as usize)..);
+                slice.truncate(bytes_max as usize);
+                self.throttle.take(slice.len()).await;
+                Ok(CopyAnswer::Chunk(slice).encode())
             }
             Asked::Batches { from, bytes_max } => {
                 let info = self.segment(&question, &log)?;

@@ -76,6 +76,10 @@ impl Replicas for Host {
         self.acked(id, segment, follower, leo)
     }
 
+    fn may_send_slices(&self) -> bool {
+        self.image().feature_level >= FeatureLevel::V7
+    }
+
     fn leads(&self, id: PartitionId, segment: SegmentId) -> bool {
         self.high_watermark(id, segment).is_some()
     }

@@ -20,9 +20,10 @@
 //! - A leader sends Append frames within the follower's credit. The follower returns the credit of
 //!   the frames that its log has written, as far as its memory has room. Neither side ever waits
 //!   for the node's budget.
-//! - The tail is sent from memory. A follower that is behind the tail is served from disk, with one
-//!   read at a time per stream. Followers that are not in sync are limited to
-//!   [`StreamOptions::catch_up_rate`].
+//! - The tail is sent from memory. A follower that is behind the tail is served from disk. Followers
+//!   that are not in sync are limited to [`StreamOptions::catch_up_rate`] there.
+//! - Live appends go before the segments in which a follower is behind and not in sync. Those are
+//!   sent in slices, within a [`crate::delay_limit`].
 //!
 //! The message bodies are in [`crate::wire`]. The state machines in [`crate::machine`], behind
 //! [`Replicas`], decide what a segment's leader and replicas may do.
@@ -83,6 +84,8 @@ enum StreamError {
     },
     #[error("producer state of partition {0} exceeds {PRODUCER_STATE_BYTES_MAX} bytes")]
     ProducerStateTooLarge(PartitionName),
+    #[error("slices do not form a valid append")]
+    InvalidSlices,
     #[error("too many pending follower requests")]
     TooManyRequests,
     #[error("follower returned more flow control credit than was used")]
@@ -135,6 +138,8 @@ pub(crate) trait Replicas: Clone + Send + Sync + 'static {
         follower: Member,
         leo: Offset,
     ) -> Result<Offset, FollowRejection>;
+    /// Whether the cluster's feature level allows [`crate::wire::LeaderSays::Slice`].
+    fn may_send_slices(&self) -> bool;
     /// Whether this node leads the segment.
     fn leads(&self, id: PartitionId, segment: SegmentId) -> bool;
     /// Whether that follower is in the confirmed ISR of a segment that is led here.

@@ -78,6 +78,13 @@ pub enum Asked {
     /// Asks the receiver to verify its copy ([`mainstem_log::Partition::verify_copy`]), from
     /// feature level 3. A sound copy is answered by [`CopyAnswer::Staged`].
     Verify,
+    /// Requests a part of a chunk, from feature level 7. Answered by [`CopyAnswer::Chunk`].
+    ChunkSlice {
+        number: u32,
+        /// The byte position in the chunk.
+        position: u32,
+        bytes_max: u32,
+    },
 }
 
 /// A compacted segment that the metadata does not list yet.
@@ -130,7 +137,7 @@ pub enum CopyAnswer {
         /// The bytes from the requested position on.
         bytes: Bytes,
     },
-    /// A chunk of the segment's file.
+    /// A chunk of the segment's file, or the requested part of one.
     Chunk(Bytes),
     /// The record that was looked for, if there is one.
     Found(TimeFound),
@@ -156,6 +163,7 @@ layout! {
         8 => Stage(compacted),
         9 => Forget,
         12 => Verify,
+        16 => ChunkSlice { number, position, bytes_max },
     } else kind => WireError::Kind(kind);
     struct Compacted { by, image, base, end, first_epoch, epoch, digest }
     enum CopyAnswer {

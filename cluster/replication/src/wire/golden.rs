@@ -256,6 +256,16 @@ fn golden_copy() {
         CopyAnswer::Staged(Some(MEMBER)),
     ];
     pin!(golden, CopyAnswer, answers);
+    let slice = CopyQuestion {
+        partition: PARTITION,
+        segment: SEGMENT,
+        asked: Asked::ChunkSlice {
+            number: 1,
+            position: 2,
+            bytes_max: 3,
+        },
+    };
+    pin!(golden, CopyQuestion, [slice]);
     golden.check(env!("CARGO_MANIFEST_DIR"), "copy");
 
     // The limit of lists does not apply to aborted transactions.
@@ -333,5 +343,11 @@ fn golden_stream() {
         }),
     ];
     pin!(golden, LeaderSays, leader);
+    let slice = LeaderSays::Slice {
+        is_last: true,
+        bytes: PAYLOAD.into(),
+    };
+    pin!(golden, LeaderSays, [slice]);
+    pin!(golden, FollowerSays, [FollowerSays::SliceReceived]);
     golden.check(env!("CARGO_MANIFEST_DIR"), "stream");
 }

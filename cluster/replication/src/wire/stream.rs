@@ -53,6 +53,8 @@ pub enum FollowerSays {
     /// Reports the segments that have gained or lost their readers at the follower. From feature
     /// level 2.
     Readers(Vec<ReadersOf>),
+    /// Answers the oldest unanswered [`LeaderSays::Slice`].
+    SliceReceived,
 }
 
 /// Whether readers at a follower wait for the high watermark of a segment. A Follow resets it to false.
@@ -107,6 +109,10 @@ pub enum LeaderSays {
     Rejected(Vec<RejectedOf>),
     /// A part of the producer state at a segment's base offset.
     ProducerState(ProducerStateOf),
+    /// The next bytes of an encoded [`Self::Append`], which counts as received with its last slice.
+    /// Other messages may come between the slices. An empty slice only asks for an answer. From
+    /// feature level 7.
+    Slice { is_last: bool, bytes: Bytes },
 }
 
 /// Whole batches of a segment.
@@ -175,6 +181,7 @@ layout! {
         4 => Ack { credit, acks },
         5 => Want(wants),
         10 => Readers(readers),
+        17 => SliceReceived,
     } else kind => WireError::Kind(kind);
     struct FollowOf { partition, segment, epoch, leo, log_end }
     struct AckOf { segment, leo }
@@ -185,6 +192,7 @@ layout! {
         7 => Exposed(exposed),
         8 => Rejected(rejected),
         9 => ProducerState(part),
+        16 => Slice { is_last, bytes } as [is_last, bytes with Rest],
     } else kind => WireError::Kind(kind);
     struct AppendHeader { segment, at, high_watermark, batches_bytes }
     struct ExposedOf { segment, high_watermark }

@@ -2,6 +2,7 @@
 
 mod node;
 mod plan;
+mod thin_line;
 mod tier;
 
 use std::time::Duration;

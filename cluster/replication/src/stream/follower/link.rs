@@ -2,6 +2,7 @@
 
 mod producer_state;
 mod receive;
+mod slices;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -17,6 +18,7 @@ use mainstem_log::{
 use mainstem_peers::{StreamEnd, StreamReceiver, StreamSender};
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, SegmentId};
 
+use self::slices::SlicedFrame;
 use super::{credit::Credit, session::Session};
 use crate::{
     stream::{REJECTED_RETRY, Replicas, StreamError, until, when},
@@ -35,6 +37,7 @@ pub(super) struct FollowerStream<'a, R> {
     /// frame.
     given: VecDeque<InFlightItem>,
     credit: Credit,
+    sliced: SlicedFrame,
     /// The partitions that the leader or the log has rejected, which are retried at the next image
     /// or at `retry_at`.
     stalled: BTreeSet<PartitionId>,
@@ -49,6 +52,7 @@ pub(super) struct FollowerStream<'a, R> {
     readers: Vec<ReadersOf>,
     acks: Vec<AckOf>,
     want: Option<WantOf>,
+    has_unanswered_slice: bool,
 }
 
 /// A segment that is followed.
@@ -108,6 +112,7 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
             by_segment: BTreeMap::new(),
             given: VecDeque::new(),
             credit,
+            sliced: SlicedFrame::new(&session.env),
             stalled: BTreeSet::new(),
             retry_at: None,
             without_producer_state: VecDeque::new(),
@@ -118,6 +123,7 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
             readers: Vec::new(),
             acks: Vec::new(),
             want: None,
+            has_unanswered_slice: false,
         }
     }
 
@@ -331,6 +337,10 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
     // === what is said ===
 
     async fn send_pending(&mut self) -> Result<(), StreamEnd> {
+        if std::mem::take(&mut self.has_unanswered_slice) {
+            let answer = FollowerSays::SliceReceived;
+            self.sender.send(answer.encode()).await?;
+        }
         for segments in self.unfollows.chunks(SEGMENTS_MAX) {
             let unfollow = FollowerSays::Unfollow(segments.to_vec());
             self.sender.send(unfollow.encode()).await?;

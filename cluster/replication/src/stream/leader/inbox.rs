@@ -23,6 +23,7 @@ pub(super) enum FollowerRequest {
     Unfollow(SegmentId),
     Want(WantOf),
     Readers(ReadersOf),
+    SliceReceived,
     /// An ack did not count, so the segment is no longer sent.
     Reject(SegmentId, FollowRejection),
 }
@@ -82,6 +83,9 @@ impl Inbox {
                 FollowerSays::Want(all) => self.ask(all.into_iter().map(FollowerRequest::Want))?,
                 FollowerSays::Readers(all) => {
                     self.ask(all.into_iter().map(FollowerRequest::Readers))?
+                }
+                FollowerSays::SliceReceived => {
+                    self.ask(std::iter::once(FollowerRequest::SliceReceived))?
                 }
             }
         }

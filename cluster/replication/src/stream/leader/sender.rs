@@ -9,8 +9,10 @@
 //!                            Behind ──────────────────────> in a frame of its own, then Ready
 //! ```
 //!
-//! Ready segments are served in round-robin order, and a frame holds as many segments as fit.
+//! Ready segments are served in round-robin order, and a frame holds as many segments as fit. A
+//! segment in which the follower is behind and not in sync goes to the [`backlog`] instead.
 
+mod backlog;
 mod frames;
 mod reads;
 
@@ -26,6 +28,7 @@ use mainstem_log::{Chunk, Moved, Partition, PartitionError, ReadError, Subscript
 use mainstem_peers::{Message, StreamEnd, StreamSender};
 use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, SegmentId};
 
+use self::backlog::Backlog;
 use super::{
     Leaders,
     inbox::{FollowerRequest, Inbox},
@@ -42,6 +45,8 @@ use crate::{
 
 /// The overhead of one segment's batches in a frame.
 const AROUND_BYTES: usize = 36;
+/// The most live frames that are sent in a row while the backlog could send a slice.
+const LIVE_FRAMES_MAX: u32 = 8;
 /// The maximum number of segments that a follower may follow over one stream.
 const FOLLOWED_MAX: usize = 16 * SEGMENTS_MAX;
 
@@ -62,6 +67,9 @@ pub(super) struct Sender<'a, R> {
     reading: Option<BoxFuture<'static, DiskRead>>,
     fetched: Option<DiskRead>,
     tail_frames: u32,
+    backlog: Backlog,
+    /// The live frames since the last slice of the backlog.
+    live_frames: u32,
     /// The memory of the frames that are not written to the connection yet.
     window: Arc<Window>,
     /// True if the window had no room for the next frame.
@@ -83,6 +91,8 @@ struct SentSegment {
     log: Partition,
     /// The next offset to send.
     next: Offset,
+    /// The log end at the time of the last batches that were sent, or of the Follow.
+    seen_log_end: Offset,
     /// The last high watermark that was sent.
     reported_hw: Offset,
     /// True if readers at the follower wait for each high watermark.
@@ -98,6 +108,10 @@ enum SendQueue {
     Idle,
     Ready,
     Behind,
+    /// Waits for its turn in the backlog.
+    Lagging,
+    /// Has batches in the backlog's frame, or is being read for that frame.
+    InBacklogFrame,
 }
 
 /// The result of a read from disk.
@@ -137,6 +151,8 @@ impl<'a, R: Replicas> Sender<'a, R> {
             reading: None,
             fetched: None,
             tail_frames: 0,
+            backlog: Backlog::new(),
+            live_frames: 0,
             window: Window::new(&leaders.env),
             is_window_full: false,
             unexposed: BTreeSet::new(),
@@ -193,6 +209,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
                 self.reading = None;
                 self.fetched = Some(fetched);
             }
+            read = when(&mut self.backlog.reading) => self.take_backlog_read(read),
             loaded = when(&mut self.loading) => {
                 self.loading = None;
                 self.enqueue_producer_state(loaded);
@@ -227,6 +244,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
                     self.has_moved(id);
                 }
             }
+            FollowerRequest::SliceReceived => self.backlog.slice_received(self.leaders.env.now()),
             FollowerRequest::Reject(segment, why) => {
                 if let Some(id) = self.inbox.end(segment) {
                     self.sent.remove(&id);
@@ -268,6 +286,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
             epoch: follow.epoch,
             log,
             next: follow.log_end,
+            seen_log_end: log_end,
             reported_hw: Offset(-1),
             has_readers: false,
             place: SendQueue::Idle,
@@ -275,6 +294,9 @@ impl<'a, R: Replicas> Sender<'a, R> {
             _subscription: subscription,
         };
         self.sent.insert(id, sent);
+        if follow.log_end < log_end {
+            self.enqueue(id);
+        }
         self.has_moved(id);
     }
 
@@ -346,6 +368,9 @@ impl<'a, R: Replicas> Sender<'a, R> {
     // === what is sent ===
 
     fn next_message(&mut self) -> Option<Message> {
+        if self.backlog.is_marker_due {
+            return Some(self.marker());
+        }
         if !self.rejected.is_empty() {
             let rest = self
                 .rejected
@@ -358,11 +383,9 @@ impl<'a, R: Replicas> Sender<'a, R> {
         }
         let room = self.window.room();
         self.is_window_full = room.is_none();
-        if self.inbox.has_credit()
-            && let Some(room) = room
-            && let Some(mut frame) = self.next_frame(room.min(FRAME_BYTES))
+        if let Some(room) = room
+            && let Some(mut frame) = self.next_batches(room.min(FRAME_BYTES))
         {
-            self.inbox.spend(frame.len());
             // The batches are shared with the log, so an empty last part carries their charge.
             let charge = self.window.charge(frame.len());
             frame.push_checked(charge.attach(Bytes::new()), None);
@@ -381,6 +404,24 @@ impl<'a, R: Replicas> Sender<'a, R> {
             .expose_at
             .is_some_and(|at| self.leaders.env.now() >= at);
         if due { self.exposed() } else { None }
+    }
+
+    /// Returns a live frame of at most `frame_bytes`, or else a slice of the backlog.
+    fn next_batches(&mut self, frame_bytes: usize) -> Option<Message> {
+        if self.live_frames >= LIVE_FRAMES_MAX
+            && let Some(slice) = self.next_slice()
+        {
+            return Some(slice);
+        }
+
+        if self.inbox.has_credit()
+            && let Some(frame) = self.next_frame(frame_bytes)
+        {
+            self.inbox.spend(frame.len());
+            self.live_frames = self.live_frames.saturating_add(1);
+            return Some(frame);
+        }
+        self.next_slice()
     }
 
     /// Builds a message with the high watermarks that no batch has carried.

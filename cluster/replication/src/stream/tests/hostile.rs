@@ -51,9 +51,13 @@ fn hello(follower: Member, leader: Member, credit: u32) -> FollowerHello {
     }
 }
 
-/// A leader whose segment 0 has node 3 as a replica that is not in sync.
+/// A leader whose segment 0 has node 3 as a replica that is not in sync. It sends whole frames.
 async fn leader(world: &World) -> (Node, Segment) {
-    let node = Node::start(world, 1, 1, Start::default()).await;
+    let start = Start {
+        may_send_slices: false,
+        ..Start::default()
+    };
+    let node = Node::start(world, 1, 1, start).await;
     let open = lead(&node, 0).await;
     (node, open)
 }
@@ -123,6 +127,7 @@ fn finished_read_is_sent_when_all_ready_partitions_are_behind() {
     run(19, |world| async move {
         let start = Start {
             tail_cache_bytes: 0,
+            may_send_slices: false,
             ..Start::default()
         };
         let node = Node::start(&world, 1, 1, start).await;
@@ -155,6 +160,51 @@ fn finished_read_is_sent_when_all_ready_partitions_are_behind() {
             panic!("the finished read is not sent");
         };
         assert_eq!(appends[0].segment, segments[1].id);
+    });
+}
+
+#[test]
+fn the_last_slice_of_a_frame_waits_for_credit() {
+    run(25, |world| async move {
+        let node = Node::start(&world, 1, 1, Start::default()).await;
+        let open = lead(&node, 0).await;
+        for _ in 0..3 {
+            let appended = produce(&node.part(0), 900_000, Ack::Durable).await;
+            appended.await.unwrap();
+        }
+        let raw = Raw::start(&world).await;
+        let mut stream = raw.open(&hello(member(3, 1), member(1, 1), 1)).await;
+        let received = FollowerSays::SliceReceived.encode();
+        // An answer without a slice changes nothing.
+        stream.send(received.clone()).await.unwrap();
+        stream.send(follow(&open, 0).encode()).await.unwrap();
+
+        let idle = std::time::Duration::from_secs(2);
+        let mut sliced_bytes = 0;
+        for _ in 0..3 {
+            let mut frames = Vec::new();
+            while let Ok(message) = raw.process.env.timeout(idle, stream.recv()).await {
+                let message = message.unwrap();
+                match LeaderSays::decode(message.clone()).unwrap() {
+                    LeaderSays::Append(_) => frames.push(message.len()),
+                    LeaderSays::Slice { is_last, bytes } => {
+                        stream.send(received.clone()).await.unwrap();
+                        sliced_bytes += bytes.len();
+                        if is_last {
+                            frames.push(std::mem::take(&mut sliced_bytes));
+                        }
+                    }
+                    _ => {}
+                }
+            }
+
+            assert_eq!(frames.len(), 1, "each frame uses up the credit");
+            let ack = FollowerSays::Ack {
+                credit: u32::try_from(frames[0]).unwrap(),
+                acks: Vec::new(),
+            };
+            stream.send(ack.encode()).await.unwrap();
+        }
     });
 }
 
@@ -418,7 +468,16 @@ fn what_a_leader_must_not_say_changes_nothing() {
             segment: nobody,
             high_watermark: Offset(i64::MAX),
         }]);
+        let slice = |is_last, bytes: &Bytes| {
+            let bytes = bytes.clone();
+            LeaderSays::Slice { is_last, bytes }.encode()
+        };
+        let valid = append(open.id, 0, &batches);
         let mut tries = vec![
+            // Each of these ends the stream, so the valid append behind it is not taken.
+            vec![slice(true, &exposed.encode()), valid.clone()],
+            vec![slice(true, &valid.slice(..valid.len() - 1)), valid.clone()],
+            [vec![slice(false, &long); 17], vec![valid]].concat(),
             vec![Bytes::from_static(b"")],
             vec![Bytes::from_static(&[1, 6, 255, 255, 255, 255])],
             vec![append(open.id, 0, &Bytes::new())],

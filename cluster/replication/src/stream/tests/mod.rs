@@ -2,6 +2,7 @@
 
 mod node;
 
+mod backlog;
 mod faults;
 mod hostile;
 mod memory;

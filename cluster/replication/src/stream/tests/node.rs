@@ -62,6 +62,7 @@ struct Inner {
     log: Log,
     state: Mutex<State>,
     led_moved: Arc<Moved>,
+    may_send_slices: bool,
 }
 
 #[derive(Default)]
@@ -79,6 +80,8 @@ pub(super) struct Start {
     /// Syncs wait until they are let go.
     pub(super) hold_syncs: bool,
     pub(super) memory_bytes: usize,
+    /// False for a cluster below feature level 7.
+    pub(super) may_send_slices: bool,
 }
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -96,6 +99,7 @@ impl Default for Start {
             catch_up_rate: u64::MAX,
             hold_syncs: false,
             memory_bytes: 4 << 30,
+            may_send_slices: true,
         }
     }
 }
@@ -205,6 +209,7 @@ impl Node {
                 log: log.clone(),
                 state: Mutex::default(),
                 led_moved: Arc::default(),
+                may_send_slices: start.may_send_slices,
             }),
         };
         double.feed_leaders();
@@ -591,6 +596,10 @@ impl Replicas for Double {
             return Err(FollowRejection::NotLeading);
         }
         self.count(id, |leader, now| leader.ack(follower, leo, now))
+    }
+
+    fn may_send_slices(&self) -> bool {
+        self.inner.may_send_slices
     }
 
     fn leads(&self, id: PartitionId, segment: SegmentId) -> bool {

@@ -31,6 +31,22 @@ impl<R: Replicas> FollowerStream<'_, R> {
             LeaderSays::ProducerState(producer_state) => {
                 self.receive_producer_state(&producer_state)
             }
+            LeaderSays::Slice { is_last, bytes } => self.slice(is_last, &bytes).await,
+        }
+    }
+
+    async fn slice(&mut self, is_last: bool, slice: &[u8]) -> Result<(), StreamError> {
+        self.has_unanswered_slice = true;
+        self.sliced.push(slice)?;
+        if !is_last {
+            return Ok(());
+        }
+
+        let frame = self.sliced.take();
+        let bytes = frame.len();
+        match LeaderSays::decode(frame)? {
+            LeaderSays::Append(appends) => self.appends(bytes, appends).await,
+            _ => Err(StreamError::InvalidSlices),
         }
     }
 

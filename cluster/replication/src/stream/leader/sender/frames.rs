@@ -14,13 +14,13 @@ use crate::{
 };
 
 /// The maximum bytes of one segment in a frame while other segments wait.
-const SHARE_BYTES: usize = 256 << 10;
+pub(super) const SHARE_BYTES: usize = 256 << 10;
 /// The number of frames from memory that precede one from disk when both sources have data. A
 /// lagging segment then costs the others little, and still catches up.
 const TAIL_FRAMES: u32 = 8;
 
 /// The batches of one segment in a frame.
-struct FramePart {
+pub(super) struct FramePart {
     /// The segment, the first offset of the batches, and the accompanying high watermark.
     to: (SegmentId, Offset, Offset),
     batches: Vec<Bytes>,
@@ -28,7 +28,7 @@ struct FramePart {
 }
 
 /// A segment's contribution to a frame from memory.
-enum TailRead {
+pub(super) enum TailRead {
     Some(Chunk),
     /// The next batch is longer than the room that is left.
     NoRoom,
@@ -101,11 +101,18 @@ impl<R: Replicas> Sender<'_, R> {
 
     /// Builds a frame from a read from disk.
     fn fetched_frame(&mut self, fetched: DiskRead) -> Option<Message> {
+        let id = fetched.id;
+        let chunk = self.chunk_of(fetched, SendQueue::Behind)?;
+        frame(vec![self.advance(id, chunk)?])
+    }
+
+    /// Returns the batches of a read from disk, if it has any and its segment is still in `place`.
+    pub(super) fn chunk_of(&mut self, fetched: DiskRead, place: SendQueue) -> Option<Chunk> {
         let DiskRead {
             id, turn, chunk, ..
         } = fetched;
         let sent = self.sent.get_mut(&id);
-        let sent = sent.filter(|sent| sent.turn == turn && sent.place == SendQueue::Behind)?;
+        let sent = sent.filter(|sent| sent.turn == turn && sent.place == place)?;
         match chunk {
             Ok(chunk) if chunk.batches.is_empty() => {
                 sent.place = SendQueue::Idle;
@@ -117,7 +124,7 @@ impl<R: Replicas> Sender<'_, R> {
                     .metrics
                     .sent_catch_up
                     .inc_by(chunk.bytes as u64);
-                frame(vec![self.advance(id, chunk)?])
+                Some(chunk)
             }
             Err(error) => {
                 tracing::warn!(
@@ -134,7 +141,7 @@ impl<R: Replicas> Sender<'_, R> {
 
     /// Records a chunk as sent, and returns its part of a frame. Returns `None` if the chunk is not
     /// the expected one.
-    fn advance(&mut self, id: PartitionId, chunk: Chunk) -> Option<FramePart> {
+    pub(super) fn advance(&mut self, id: PartitionId, chunk: Chunk) -> Option<FramePart> {
         let sent = self.sent.get_mut(&id)?;
         let is_long = chunk.bytes >= FileSender::WORTH_BYTES;
         let stored = is_long.then(|| sent.log.fresh_at(sent.next)).flatten();
@@ -163,11 +170,12 @@ impl<R: Replicas> Sender<'_, R> {
         };
         sent.next = chunk.next;
         sent.reported_hw = ends.committed_end;
-        if ends.log_end > sent.next {
-            sent.place = SendQueue::Ready;
-            self.ready.push_back(id);
-        } else {
-            sent.place = SendQueue::Idle;
+        sent.seen_log_end = ends.log_end;
+        match sent.place {
+            // The backlog queues the segment again once the frame is sent.
+            SendQueue::InBacklogFrame => {}
+            _ if ends.log_end > sent.next => self.enqueue(id),
+            _ => sent.place = SendQueue::Idle,
         }
         self.unexposed.remove(&id);
         if self.unexposed.is_empty() {
@@ -178,7 +186,7 @@ impl<R: Replicas> Sender<'_, R> {
 }
 
 /// The batches of segments, in one frame.
-fn frame(parts: Vec<FramePart>) -> Option<Message> {
+pub(super) fn frame(parts: Vec<FramePart>) -> Option<Message> {
     if parts.is_empty() {
         return None;
     }
@@ -198,7 +206,7 @@ fn first_offset(chunk: &Chunk) -> Option<Offset> {
 // === impl SentSegment ===
 
 impl SentSegment {
-    fn tail(&self, bytes_max: usize, at_least_one_batch: bool) -> TailRead {
+    pub(super) fn tail(&self, bytes_max: usize, at_least_one_batch: bool) -> TailRead {
         let log_end = self.log.ends().log_end;
         if self.next >= log_end {
             return TailRead::Nothing;

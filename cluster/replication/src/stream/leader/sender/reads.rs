@@ -1,5 +1,8 @@
 //! Reads batches and the producer state of a segment from disk, for a follower.
 
+use mainstem_env::BoxFuture;
+use mainstem_record::PartitionId;
+
 use super::{AROUND_BYTES, DiskRead, LoadedProducerState, SendQueue, Sender};
 use crate::{
     machine::leader::FollowRejection,
@@ -17,34 +20,41 @@ impl<R: Replicas> Sender<'_, R> {
             && let Some(id) = self.behind.pop_front()
         {
             let sent = self.sent.get(&id);
-            let Some(sent) = sent.filter(|sent| sent.place == SendQueue::Behind) else {
-                continue;
-            };
-            let log = sent.log.clone();
-            let from = sent.next;
-            let turn = sent.turn;
-            let throttle = self.leaders.throttle.clone();
-            let replicas = &self.leaders.replicas;
-            // An in-sync follower holds back the high watermark, so its reads must not be
-            // throttled.
-            let is_throttled = !replicas.is_in_sync(id, sent.segment, self.follower);
-            let mut memory = window::lease(&self.leaders.env);
-            let frame_bytes = memory.room().clamp(WINDOW_BYTES_MIN, FRAME_BYTES);
-            memory.set(frame_bytes);
-            self.reading = Some(Box::pin(async move {
-                let chunk = log.read_tail(from, frame_bytes - AROUND_BYTES).await;
-                memory.set(chunk.as_ref().map_or(0, |chunk| chunk.bytes));
-                if let (Ok(chunk), true) = (&chunk, is_throttled) {
-                    throttle.take(chunk.bytes).await;
-                }
-                DiskRead {
-                    id,
-                    turn,
-                    chunk,
-                    _memory: memory,
-                }
-            }));
+            if sent.is_some_and(|sent| sent.place == SendQueue::Behind) {
+                self.reading = self.read_from_disk(id);
+            }
         }
+    }
+
+    /// Returns a read of a segment's next batches, or `None` if the segment is no longer sent.
+    pub(super) fn read_from_disk(&self, id: PartitionId) -> Option<BoxFuture<'static, DiskRead>> {
+        let sent = self.sent.get(&id)?;
+        let log = sent.log.clone();
+        let from = sent.next;
+        let turn = sent.turn;
+
+        // An in-sync follower holds back the high watermark, so its reads must not be throttled.
+        let throttle = self.leaders.throttle.clone();
+        let replicas = &self.leaders.replicas;
+        let is_throttled = !replicas.is_in_sync(id, sent.segment, self.follower);
+
+        let mut memory = window::lease(&self.leaders.env);
+        let frame_bytes = memory.room().clamp(WINDOW_BYTES_MIN, FRAME_BYTES);
+        memory.set(frame_bytes);
+
+        Some(Box::pin(async move {
+            let chunk = log.read_tail(from, frame_bytes - AROUND_BYTES).await;
+            memory.set(chunk.as_ref().map_or(0, |chunk| chunk.bytes));
+            if let (Ok(chunk), true) = (&chunk, is_throttled) {
+                throttle.take(chunk.bytes).await;
+            }
+            DiskRead {
+                id,
+                turn,
+                chunk,
+                _memory: memory,
+            }
+        }))
     }
 
     /// Requests the producer state of a segment from the log. Only one request is in flight at a
