@@ -60,7 +60,12 @@ mod wiring;
 #[cfg(test)]
 mod tests;
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    future::pending,
+    net::SocketAddr,
+    pin::{Pin, pin},
+    sync::Arc,
+};
 
 pub use crate::sparkplug::SparkplugBirths;
 use bytes::Bytes;
@@ -196,8 +201,30 @@ impl Mqtt {
         request: ConnectRequest,
         mount_point: Option<Arc<MountPoint>>,
     ) -> BoxFuture<'a, Result<Connected, ConnectError>> {
+        Box::pin(async move {
+            let never = pin!(pending());
+            self.connections
+                .connect(caller, user_id, request, mount_point, never)
+                .await
+        })
+    }
+
+    /// As [`Mqtt::connect_mounted`], but gives up if `cancellation` completes while the CONNECT
+    /// waits for its turn, or for another node to release the session. `cancellation` is polled
+    /// only during such a wait, and always before the wait ends.
+    ///
+    /// # Errors
+    /// See [`ConnectError`]. A cancelled CONNECT is [`ConnectError::Unavailable`].
+    pub fn connect_cancellable<'a>(
+        &'a self,
+        caller: &'a Caller,
+        user_id: Option<UserId>,
+        request: ConnectRequest,
+        mount_point: Option<Arc<MountPoint>>,
+        cancellation: Pin<&'a mut (dyn Future<Output = ()> + Send + 'a)>,
+    ) -> BoxFuture<'a, Result<Connected, ConnectError>> {
         let connections = &self.connections;
-        Box::pin(connections.connect(caller, user_id, request, mount_point))
+        Box::pin(connections.connect(caller, user_id, request, mount_point, cancellation))
     }
 
     /// Stores another broker's session as the offline session of `caller`, whose login has

@@ -141,6 +141,10 @@ pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(8);
 /// connection.
 pub(crate) const RELEASES_AT_ONCE: usize = 64;
 
+/// The number of CONNECTs that claim and store their sessions at one time. The partitions of
+/// `__mqtt_sessions` have equal shares, and at least one slot each.
+pub(crate) const CLAIM_SLOTS: usize = 256;
+
 /// The number of attempts to claim a session before the client is told to retry.
 pub(crate) const CLAIM_ATTEMPTS_MAX: u32 = 10;
 

@@ -17,6 +17,7 @@ pub(crate) struct MqttMetrics {
     /// The gauge of this node's MQTT sessions that are fully in memory, rather than reduced to
     /// their stored records.
     pub(crate) sessions_loaded: IntGauge,
+    pub(crate) connect_queue: IntGauge,
     pub(crate) offset_vectors: IntGauge,
     pub(crate) subscriptions: IntGauge,
     pub(crate) inflight: IntGauge,
@@ -76,6 +77,9 @@ impl MqttMetrics {
             sessions_loaded: metric!(registry, IntGauge "mainstem_mqtt_sessions_loaded",
                 "MQTT sessions that are online, or offline and not reduced to their stored \
                  records."
+            )?,
+            connect_queue: metric!(registry, IntGauge "mainstem_mqtt_connect_queue",
+                "MQTT CONNECTs that have logged in and wait for their turn to claim a session."
             )?,
             offset_vectors: metric!(registry, IntGauge "mainstem_mqtt_offset_vectors",
                 "Stored offset vectors, which the positions of MQTT sessions share."

@@ -32,7 +32,7 @@ use crate::{
         claims::Claims,
         connection::Connections,
         keeper::Keeper,
-        lifecycle::{EndedClaims, SessionLifecycle},
+        lifecycle::{EndedClaims, SessionLifecycle, connect_queue::ConnectQueue},
         presence::ConnectionEvents,
         retained::join::RetainedJoins,
         store::{Sessions, writer::SessionWriter},
@@ -204,6 +204,7 @@ impl Mqtt {
             wills: wills.clone(),
             events: events.clone(),
             lifecycle: lifecycle.clone(),
+            queue: ConnectQueue::new(sessions.owners.parts().len(), metrics.connect_queue.clone()),
             resumes: tokio::sync::Semaphore::new(crate::limits::RESUMES_PER_ROUND),
             is_window_configured: core
                 .config

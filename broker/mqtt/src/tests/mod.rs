@@ -3,6 +3,7 @@
 mod broken;
 mod bursts;
 pub(crate) mod cluster;
+mod connect_queue;
 mod counts;
 mod dictionary;
 pub(crate) mod exactly_once;

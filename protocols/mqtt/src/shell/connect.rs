@@ -1,7 +1,7 @@
 //! The start of a connection, from the accepted stream to CONNACK.
 //!
 //! ```text
-//! connection rate ─► WebSocket ─► CONNECT ─► login ─┊─► max_connections ─► session ─► CONNACK
+//! connection rate ─► WebSocket ─► CONNECT ─► login ─┊─► max_connections ─► queue ─► session ─► CONNACK
 //!            within mqtt.connect.timeout.ms         ┊
 //! ```
 //!
@@ -11,6 +11,7 @@
 mod handshake;
 mod login;
 mod rejection;
+mod waiting;
 
 use std::{
     net::SocketAddr,
@@ -20,18 +21,19 @@ use std::{
 };
 
 use mainstem_broker::{
-    Arrival, Caller, ConnectRequest, Connected, ConnectionInfo, Disconnect, Protocol, Session,
-    security::Meter,
+    Arrival, Caller, ConnectRequest, Connected, ConnectionInfo, Disconnect, MountPoint, Protocol,
+    Session, security::Meter,
 };
 use mainstem_env::{MemoryKind, Stream};
 use mainstem_net::{Connection, PendingLogin};
-use tokio::io::AsyncWriteExt as _;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use self::{
     handshake::Handshake,
     login::{Attempt, BAD_METHOD, Identity},
     rejection::{Rejected, session_error},
+    waiting::Waiter,
 };
 use super::{
     Context, ListenerRules, Transport, convert,
@@ -148,23 +150,6 @@ impl TimeLimit<'_> {
             None => Err(Rejected::Ended("shutdown")),
         }
     }
-
-    /// Runs a `step` that must not be cancelled. If the node is isolated meanwhile, the step may
-    /// wait for long, so the client is sent away at once.
-    async fn finish<T>(
-        &self,
-        mut step: Pin<&mut impl Future<Output = T>>,
-        stream: &mut Box<dyn Stream>,
-    ) -> T {
-        if let Some(result) = self.drain.run_until_cancelled(step.as_mut()).await {
-            return result;
-        }
-        if self.context.broker.is_isolated() {
-            // After an error, the connection is gone already.
-            let _ = stream.shutdown().await;
-        }
-        step.await
-    }
 }
 
 /// Reads CONNECT, logs the client in, opens the session and prepares CONNACK. Returns `None` if the
@@ -212,21 +197,18 @@ pub(crate) async fn open(
         let identified = identify(&mut handshake, &connect, address, proved, rules);
         let identity = limit.run("login", pin!(identified)).await?;
         pending = None;
+
         let opened = {
-            let opening = pin!(open_session(
-                context, &connect, identity, transport, port, rules
-            ));
-            limit.finish(opening, &mut handshake.stream).await
+            let waiter = Waiter {
+                context,
+                connect: &connect,
+                handshake: Mutex::new(&mut handshake),
+                drain: &drain,
+            };
+            let opening = pin!(open_session(&waiter, identity, transport, port, rules));
+            waiter.finish(opening).await?
         };
-        match opened {
-            Ok(entered) => Ok((connect, entered)),
-            Err(error) => {
-                let user = connect.username.as_ref().map(Utf8Str::as_str);
-                let mqtt = context.broker.mqtt();
-                mqtt.note_rejection(&handshake.client_id, user, address, error.what);
-                Err(Rejected::of_client(&connect, error))
-            }
-        }
+        Ok::<_, Rejected>((connect, opened))
     };
     match entered.await {
         Ok((connect, entered)) => Some(begin(
@@ -309,15 +291,8 @@ async fn identify(
     }
 }
 
-/// Checks the node's state and the connection quota, and opens the session.
-async fn open_session(
-    context: &Context,
-    connect: &Connect,
-    mut identity: Identity,
-    transport: Transport,
-    listener_port: u16,
-    rules: &ListenerRules,
-) -> Result<OpenedSession, DecodeError> {
+/// Fails if the node takes no new clients now.
+fn check_node(context: &Context) -> Result<(), DecodeError> {
     if context.broker.image().is_restoring() {
         let what = "a backup is being restored";
         return Err(DecodeError::new(ReasonCode::SERVER_UNAVAILABLE, what));
@@ -326,6 +301,19 @@ async fn open_session(
         let reason = ReasonCode::USE_ANOTHER_SERVER;
         return Err(DecodeError::new(reason, super::end::DRAINED));
     }
+    Ok(())
+}
+
+/// Checks the node's state, the CONNECT and the connection quota. Returns the client's mount point
+/// and its meter.
+fn admit(
+    context: &Context,
+    connect: &Connect,
+    caller: &Caller,
+    rules: &ListenerRules,
+) -> Result<(Option<Arc<MountPoint>>, Meter), DecodeError> {
+    check_node(context)?;
+
     if let Some(will) = &connect.will
         && !will.is_payload_format_kept()
     {
@@ -335,7 +323,6 @@ async fn open_session(
             "will payload format invalid: not valid UTF-8",
         ));
     }
-    let caller = &identity.caller;
     if caller.client_id.len() > PRESENCE_CLIENT_ID_BYTES_MAX && context.broker.wants_presence() {
         let what = "with presence, a client id may have at most 1024 bytes";
         return Err(DecodeError::new(
@@ -343,6 +330,7 @@ async fn open_session(
             what,
         ));
     }
+
     let mount_point = match &rules.mount_point {
         Some(template) => Some(Arc::new(mount::of_client(context, template, caller)?)),
         None => None,
@@ -351,6 +339,24 @@ async fn open_session(
         let what = "the max_connections quota is reached";
         DecodeError::new(ReasonCode::QUOTA_EXCEEDED, what)
     })?;
+    Ok((mount_point, meter))
+}
+
+/// Opens the session of a client that has logged in.
+async fn open_session(
+    waiter: &Waiter<'_, '_>,
+    mut identity: Identity,
+    transport: Transport,
+    listener_port: u16,
+    rules: &ListenerRules,
+) -> Result<OpenedSession, Rejected> {
+    let Waiter {
+        context, connect, ..
+    } = *waiter;
+    let caller = &identity.caller;
+    let (mount_point, meter) =
+        admit(context, connect, caller, rules).map_err(|error| waiter.reject(error))?;
+
     if let Some(pacer) = &context.pacer {
         // The same program may just have closed another connection, whose will must not follow its birth message.
         Box::pin(pacer.catch_up()).await;
@@ -365,9 +371,20 @@ async fn open_session(
         will: connect.will.as_ref().map(convert::will_up),
         receive_maximum: window(context, connect),
     };
-    let mqtt = context.broker.mqtt();
-    let connected = mqtt.connect_mounted(caller, identity.user_id, request, mount_point);
-    let connected = connected.await.map_err(session_error)?;
+
+    let mut rejected = None;
+    let connected = {
+        let guard = identity.guard.as_deref_mut();
+        let cancellation = pin!(async { rejected = Some(waiter.rejected(guard).await) });
+        let mqtt = context.broker.mqtt();
+        mqtt.connect_cancellable(caller, identity.user_id, request, mount_point, cancellation)
+            .await
+    };
+    if let Some(rejected) = rejected {
+        return Err(rejected);
+    }
+    let connected = connected.map_err(|error| waiter.reject(session_error(error)))?;
+
     connected.session.set_connection_info(ConnectionInfo {
         protocol: trace::version_name(connect.version),
         transport: transport.name(),
@@ -377,7 +394,9 @@ async fn open_session(
     let connected = if identity.has_random_id {
         connected
     } else {
-        report(connect, connected, listener_port).await?
+        report(connect, connected, listener_port)
+            .await
+            .map_err(|error| waiter.reject(error))?
     };
     if caller.client_id.is_empty() {
         let assigned = Arc::from(connected.client_id.as_str());

@@ -17,6 +17,7 @@ mod messages;
 mod mount;
 mod quotas;
 mod stalls;
+mod waiting;
 mod web;
 mod world;
 

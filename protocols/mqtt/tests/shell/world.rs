@@ -1,6 +1,13 @@
 //! A broker in memory, and connections to it.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::Duration,
+};
 
 use mainstem_broker::Broker;
 use mainstem_config::Config;
@@ -25,12 +32,15 @@ pub(super) struct World {
     pub(super) protocol: MqttProtocol,
     pub(super) drain: CancellationToken,
     pub(super) registry: Registry,
+    /// The milliseconds by which the connections' wall clock is ahead.
+    pub(super) wall_step_ms: Arc<AtomicI64>,
 }
 
 /// The real clock, only faster, so that keep alives run out within a test.
 struct Hasty {
     real: Arc<dyn Clock>,
     faster: u32,
+    wall_step_ms: Arc<AtomicI64>,
 }
 
 impl Clock for Hasty {
@@ -39,7 +49,7 @@ impl Clock for Hasty {
     }
 
     fn wall_ms(&self) -> i64 {
-        self.real.wall_ms()
+        self.real.wall_ms() + self.wall_step_ms.load(Ordering::SeqCst)
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
@@ -108,8 +118,13 @@ impl World {
         let (env, config, registry) = (node.env, node.config, node.registry);
         let broker = node.broker.expect("broker");
         let real = env.clock.clone();
+        let wall_step_ms = Arc::<AtomicI64>::default();
         let env = Env {
-            clock: Arc::new(Hasty { real, faster }),
+            clock: Arc::new(Hasty {
+                real,
+                faster,
+                wall_step_ms: wall_step_ms.clone(),
+            }),
             ..env.with_memory(memory)
         };
         let deps = MqttDeps {
@@ -125,6 +140,7 @@ impl World {
             protocol: MqttProtocol::new(deps).expect("metrics"),
             drain: CancellationToken::new(),
             registry,
+            wall_step_ms,
         }
     }
 

@@ -1,6 +1,6 @@
 //! Handles CONNECT: gives the connection a new session or the existing one.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::{User, UserId};
@@ -14,6 +14,7 @@ use crate::{
     rules::Standing,
     session::{
         inbox::WindowRule,
+        lifecycle::connect_queue::{Cancellation, QueuedConnect},
         retained::join::Interrupted,
         state::{SessionEntry, SessionState, encode, machine::Connect},
         subscriptions::grants::PresentEnds,
@@ -26,22 +27,21 @@ const CLIENT_ID_BYTES_MAX: usize = 65_535;
 
 impl Connections {
     /// Gives a connection a session, taking the session over from an earlier connection or another
-    /// node if needed.
+    /// node if needed. `cancellation` ends a wait in the queue of CONNECTs.
     pub(crate) async fn connect(
         self: &Arc<Self>,
         caller: &Caller,
         user_id: Option<UserId>,
         mut request: ConnectRequest,
         mount_point: Option<Arc<MountPoint>>,
+        cancellation: Cancellation<'_>,
     ) -> Result<Connected, ConnectError> {
-        self.wills.unpublished.wait(&self.core.env).await;
-        if !request.clean_start {
-            // A returning fleet waits here, and not in the scheduler's queue ahead of live
-            // messages. A turn lasts one round of the scheduler, so a session that waits for its
-            // partition holds up no other session.
-            let _turn = self.resumes.acquire().await;
-            tokio::task::yield_now().await;
-        }
+        let client_id = self.client_id_of(caller, &request);
+        let partition = self.sessions.owners.part_of(&client_id).index;
+        let mut queued = self.queue.enqueue(&client_id, partition, cancellation);
+        self.wait_for_turn(&client_id, &request, &mut queued)
+            .await?;
+
         if self.sessions.is_closing() {
             return Err(ConnectError::ShuttingDown);
         }
@@ -49,18 +49,8 @@ impl Connections {
             mount_point.mount_will(will)?;
         }
         self.check_connect(&request)?;
-        if request.client_id.is_empty() {
-            request.client_id = format!(
-                "auto-{}",
-                uuid::Uuid::from_bytes(self.core.env.random_uuid())
-            );
-        }
         let mut caller = Caller {
-            client_id: if *caller.client_id == *request.client_id {
-                caller.client_id.clone()
-            } else {
-                Arc::from(request.client_id.as_str())
-            },
+            client_id,
             ..caller.clone()
         };
         if let Some((mount_point, rights)) = mount_point.as_ref().zip(caller.login_rights.as_mut())
@@ -72,14 +62,19 @@ impl Connections {
             None => None,
         };
         self.wills.authorize_will(&caller, &mut request.will)?;
+
         loop {
-            let entry = Box::pin(self.lifecycle.acquire(&caller, user.as_ref())).await?;
+            let entry =
+                Box::pin(self.lifecycle.acquire(&caller, user.as_ref(), &mut queued)).await?;
             // The claim may have been this node's first contact with the others after a pause.
             self.core.env.clocks_compared().await;
-            self.lifecycle
-                .drain_connection(&entry, user.as_deref())
+            queued
+                .run_takeover_step(pin!(
+                    self.lifecycle.drain_connection(&entry, user.as_deref())
+                ))
                 .await;
-            let control = entry.control.lock().await;
+            let control = queued.run_takeover_step(pin!(entry.control.lock())).await;
+
             let (standing, is_claimed_for_user) = {
                 let state = entry.state.lock();
                 // The session may have ended while this task waited for `control`.
@@ -103,7 +98,7 @@ impl Connections {
             }
             request.clean_start |= standing == Standing::Over;
             let connected = self
-                .connect_entry(&entry, &caller, user, &request, mount_point)
+                .connect_entry(&entry, &caller, user, &request, mount_point, &mut queued)
                 .await;
             if connected.is_err() && entry.state.lock().discard_unused() {
                 self.sessions.entries.remove(&entry);
@@ -111,6 +106,43 @@ impl Connections {
             drop(control);
             return connected;
         }
+    }
+
+    /// Returns the client id of a CONNECT, or assigns one.
+    fn client_id_of(&self, caller: &Caller, request: &ConnectRequest) -> Arc<str> {
+        if request.client_id.is_empty() {
+            let unique = uuid::Uuid::from_bytes(self.core.env.random_uuid());
+            format!("auto-{unique}").into()
+        } else if *caller.client_id == *request.client_id {
+            caller.client_id.clone()
+        } else {
+            Arc::from(request.client_id.as_str())
+        }
+    }
+
+    /// Waits until a CONNECT may begin to acquire its session.
+    async fn wait_for_turn(
+        &self,
+        client_id: &str,
+        request: &ConnectRequest,
+        queued: &mut QueuedConnect<'_, '_>,
+    ) -> Result<(), ConnectError> {
+        self.wills.unpublished.wait(&self.core.env).await;
+        queued.follow_earlier().await?;
+
+        // Any other CONNECT waits for no write, and so gets in even if its partition is stalled.
+        if request.session_expiry_s > 0 || self.lifecycle.needs_claim(client_id) {
+            queued.take_slot().await?;
+        }
+
+        if !request.clean_start {
+            // A returning fleet waits here, and not in the scheduler's queue ahead of live
+            // messages. A turn lasts one round of the scheduler, so a session that waits for its
+            // partition holds up no other session.
+            let _turn = self.resumes.acquire().await;
+            tokio::task::yield_now().await;
+        }
+        Ok(())
     }
 
     pub(super) fn check_connect(&self, request: &ConnectRequest) -> Result<(), ConnectError> {
@@ -140,6 +172,7 @@ impl Connections {
         user: Option<Arc<User>>,
         request: &ConnectRequest,
         mount_point: Option<Arc<MountPoint>>,
+        queued: &mut QueuedConnect<'_, '_>,
     ) -> Result<Connected, ConnectError> {
         let expiry_s = request
             .session_expiry_s
@@ -154,7 +187,9 @@ impl Connections {
             return Err(ConnectError::Unavailable);
         }
         let delayed_will = entry.state.lock().delayed_will();
-        let session_present = self.lifecycle.take_over(entry, request.clean_start).await?;
+        let session_present = queued
+            .run_takeover_step(pin!(self.lifecycle.take_over(entry, request.clean_start)))
+            .await?;
         if !session_present && !self.start_anew(entry, expiry_s > 0).await {
             self.lifecycle.end_session(entry).await;
             return Err(ConnectError::Unavailable);
@@ -184,7 +219,11 @@ impl Connections {
             state.epoch()
         };
         self.sessions.online.insert(entry.number, entry.clone());
-        let outbound = match self.record_owner(entry, epoch, expiry_s).await {
+        let recorded = self.record_owner(entry, epoch, expiry_s).await;
+        // The remaining steps may wait for the partitions of the session's subscriptions.
+        queued.free_slot();
+
+        let outbound = match recorded {
             Ok(()) => self.resume(entry).await,
             Err(error) => Err(error),
         };

@@ -28,7 +28,7 @@ use mainstem_broker_mqtt_routes::Router;
 
 use super::{
     claims::Claims,
-    lifecycle::SessionLifecycle,
+    lifecycle::{SessionLifecycle, connect_queue::ConnectQueue},
     presence::ConnectionEvents,
     retained::join::RetainedJoins,
     store::{Sessions, writer::SessionWriter},
@@ -61,6 +61,7 @@ pub(crate) struct Connections {
     pub(crate) wills: Arc<Wills>,
     pub(crate) events: Arc<ConnectionEvents>,
     pub(crate) lifecycle: Arc<SessionLifecycle>,
+    pub(crate) queue: ConnectQueue,
     /// The permits that limit how many connections begin to resume a persistent session at once.
     pub(crate) resumes: tokio::sync::Semaphore,
     /// True if the operator has set `mqtt.max.inflight`, so that no window adapts.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mainstem_broker_core::{Caller, ErrorCode, routing::wire::Claim};
 use mainstem_broker_mapping::User;
 
-use super::SessionLifecycle;
+use super::{SessionLifecycle, connect_queue::QueuedConnect};
 use crate::{
     limits::{CLAIM_ATTEMPTS_MAX, CLAIM_CATCH_UP_WAIT, CLAIM_PAUSE, SESSIONS_MAX},
     rules::Standing,
@@ -26,13 +26,20 @@ impl SessionLifecycle {
         self: &Arc<Self>,
         caller: &Caller,
         user: Option<&Arc<User>>,
+        queued: &mut QueuedConnect<'_, '_>,
     ) -> Result<Arc<SessionEntry>, ConnectError> {
         let client = &caller.client_id;
         let mut term = 0;
         for attempt in 0..CLAIM_ATTEMPTS_MAX {
             // Ask outside the lock, because the other node's own release request would wait for
             // that lock.
-            let released = self.request_release(client, user.map(Arc::as_ref)).await;
+            let released = self
+                .request_release(client, user.map(Arc::as_ref), queued)
+                .await?;
+            if self.needs_claim(client) {
+                queued.take_slot().await?;
+            }
+
             let _turn = self.sessions.owners.acquiring(client).lock().await;
             if let Some(entry) = self.sessions.entries.get(client) {
                 self.claims.register(&entry).await;
@@ -70,6 +77,11 @@ impl SessionLifecycle {
             }
         }
         Err(ConnectError::Unavailable)
+    }
+
+    /// Whether this node has to write a claim before it can give a client its session.
+    pub(crate) fn needs_claim(&self, client: &str) -> bool {
+        !self.sessions.owners.needs_no_claim(client) && self.sessions.entries.get(client).is_none()
     }
 
     /// Whether the log says that a session belongs to a user other than `claimant`.

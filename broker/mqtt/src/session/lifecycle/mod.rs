@@ -2,6 +2,7 @@
 //! session over or leaves it, and finally the session is released to another node or ends.
 
 mod acquire;
+pub(crate) mod connect_queue;
 mod detach;
 mod ended_claims;
 mod release;

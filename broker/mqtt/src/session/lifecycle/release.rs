@@ -12,7 +12,7 @@
 
 use std::sync::{Arc, Weak};
 
-use futures_util::future::join;
+use futures_util::future::try_join;
 use mainstem_broker_core::{
     calls::{Endpoint, Incoming, Reply, malformed, stopping},
     codec::{self, Reader, Writer, layout},
@@ -22,7 +22,7 @@ use mainstem_broker_mapping::User;
 use mainstem_metadata::FeatureLevel;
 use mainstem_peers::Service;
 
-use super::SessionLifecycle;
+use super::{SessionLifecycle, connect_queue::QueuedConnect};
 use crate::{
     limits::RELEASE_TIMEOUT,
     rules::Standing,
@@ -30,7 +30,7 @@ use crate::{
         state::{SessionState, encode},
         store::keeping::is_owner_live,
     },
-    types::Disconnect,
+    types::{ConnectError, Disconnect},
 };
 
 /// The format version of the inter-node request that asks a session's owner to release the session,
@@ -78,8 +78,13 @@ impl SessionLifecycle {
     }
 
     /// Asks the owner of a client's session to release it, if the owner is another node. Returns
-    /// the claim that was found.
-    pub(crate) async fn request_release(&self, client: &str, user: Option<&User>) -> Option<Claim> {
+    /// the claim that was found. Fails only if the CONNECT is cancelled.
+    pub(crate) async fn request_release(
+        &self,
+        client: &str,
+        user: Option<&User>,
+        queued: &mut QueuedConnect<'_, '_>,
+    ) -> Result<Option<Claim>, ConnectError> {
         let here = self.sessions.entries.get(client);
         let may_be_elsewhere = match here {
             Some(entry) => entry.state.lock().is_released(),
@@ -87,28 +92,43 @@ impl SessionLifecycle {
             None => self.sessions.owners.claim(client).is_some(),
         };
         if !may_be_elsewhere {
-            return None;
+            return Ok(None);
         }
-        Box::pin(self.call_present_owner(client, user)).await
+        Box::pin(self.call_present_owner(client, user, queued)).await
     }
 
     /// Asks the owner that the applied records name to release a session, and meanwhile checks that
     /// the partition's leader knows no later claim. Returns the present claim.
-    async fn call_present_owner(&self, client: &str, user: Option<&User>) -> Option<Claim> {
+    async fn call_present_owner(
+        &self,
+        client: &str,
+        user: Option<&User>,
+        queued: &mut QueuedConnect<'_, '_>,
+    ) -> Result<Option<Claim>, ConnectError> {
         let owners = &self.sessions.owners;
         let applied = owners.claim(client);
-        let catching_up = owners.apply_committed(owners.part_of(client));
-        // If the leader cannot be asked now, the claim that is applied is the best guess.
-        let _ = join(catching_up, self.call_owner(applied, client, user)).await;
+        let catching_up = async {
+            // If the leader cannot be asked now, the claim that is applied is the best guess.
+            let _ = owners.apply_committed(owners.part_of(client)).await;
+            Ok(())
+        };
+        try_join(catching_up, self.call_owner(applied, client, user, queued)).await?;
+
         let present = owners.claim(client);
         if present != applied {
-            self.call_owner(present, client, user).await;
+            self.call_owner(present, client, user, queued).await?;
         }
-        present
+        Ok(present)
     }
 
     /// Asks the owner of `claim` to release a session, if that owner is another node and can do so.
-    async fn call_owner(&self, claim: Option<Claim>, client: &str, user: Option<&User>) {
+    async fn call_owner(
+        &self,
+        claim: Option<Claim>,
+        client: &str,
+        user: Option<&User>,
+        queued: &mut QueuedConnect<'_, '_>,
+    ) -> Result<(), ConnectError> {
         let is_callable = |claim: &Claim| {
             let image = self.core.image();
             claim.owner != self.core.me()
@@ -116,10 +136,10 @@ impl SessionLifecycle {
                 && image.feature_level >= FeatureLevel::V2
         };
         let Some(claim) = claim.filter(is_callable) else {
-            return;
+            return Ok(());
         };
         let Some(access) = self.core.access() else {
-            return;
+            return Ok(());
         };
         let user = user.cloned();
         let body = codec::encode(VERSION, &ReleaseRequest { client, user });
@@ -134,11 +154,14 @@ impl SessionLifecycle {
             }
         };
         let mut images = self.core.metadata.changes();
-        tokio::select! {
-            biased;
-            () = call => {}
-            _ = images.wait_for(|_| !is_owner_live(&self.core.image(), claim.owner)) => {}
-        }
+        let released_or_lost = async {
+            tokio::select! {
+                biased;
+                () = call => {}
+                _ = images.wait_for(|_| !is_owner_live(&self.core.image(), claim.owner)) => {}
+            }
+        };
+        queued.wait_for_release(released_or_lost).await
     }
 
     /// Gives up a session at another node's request: ends the local connection, and returns when

@@ -50,7 +50,8 @@ use crate::{
 };
 
 /// The number of locks, chosen by a hash of the client id, that serialise this node's attempts to
-/// become a session's owner.
+/// become a session's owner. The partitions of `__mqtt_sessions` have equal shares, so that a slow
+/// partition holds no lock that the clients of another one need.
 const ACQUIRING_STRIPES: usize = 1024;
 /// The number of applied records of each partition of `__mqtt_sessions` that stay in the log's tail
 /// cache, for other nodes to read.
@@ -61,7 +62,6 @@ const CACHED_RECORDS: i64 = 1024;
 pub(crate) struct Owners {
     store: InternalTopic,
     parts: Vec<SessionsPartition>,
-    acquiring: Vec<tokio::sync::Mutex<()>>,
     /// Limits the concurrent requests by which this node asks other nodes to give up a session.
     pub(crate) releases: tokio::sync::Semaphore,
     /// The client ids of the sessions that this node holds without an ownership claim and that
@@ -82,6 +82,7 @@ pub(crate) struct SessionsPartition {
     /// The lock under which the leader accepts records for this partition of `__mqtt_sessions`. The
     /// value is the leader epoch before which everything is applied.
     pub(crate) admitting: tokio::sync::Mutex<Option<LeaderEpoch>>,
+    acquiring: Vec<tokio::sync::Mutex<()>>,
     packer: Mutex<Packer>,
     /// True if this node has been the only replica of this partition of `__mqtt_sessions` since the
     /// node started, so that sessions need no ownership claims.
@@ -105,19 +106,19 @@ pub(crate) struct SessionIndex {
 
 impl Owners {
     pub(crate) fn new(store: InternalTopic) -> Self {
+        let stripes = ACQUIRING_STRIPES.div_ceil(store.partition_count().unsigned_abs() as usize);
         let part = |index| SessionsPartition {
             index: PartitionIndex(index),
             known: Mutex::default(),
             reached: watch::channel(Offset::ZERO).0,
             admitting: tokio::sync::Mutex::default(),
+            acquiring: (0..stripes).map(|_| Default::default()).collect(),
             packer: Mutex::default(),
             is_private: AtomicBool::new(false),
         };
-        let stripes = std::iter::repeat_with(tokio::sync::Mutex::default);
         Self {
             parts: (0..store.partition_count()).map(part).collect(),
             store,
-            acquiring: stripes.take(ACQUIRING_STRIPES).collect(),
             releases: tokio::sync::Semaphore::new(RELEASES_AT_ONCE),
             contested: Mutex::default(),
             contest: Notify::new(),
@@ -127,7 +128,9 @@ impl Owners {
     /// Returns the lock that is held while this node becomes the owner of a client's session.
     pub(crate) fn acquiring(&self, client: &str) -> &tokio::sync::Mutex<()> {
         let hash = mainstem_record::murmur2(client.as_bytes()).unsigned_abs() as usize;
-        &self.acquiring[hash % ACQUIRING_STRIPES]
+        let stripes = &self.part_of(client).acquiring;
+        // The remainder of the same hash has chosen the partition.
+        &stripes[hash / self.parts.len() % stripes.len()]
     }
 
     pub(crate) fn parts(&self) -> &[SessionsPartition] {

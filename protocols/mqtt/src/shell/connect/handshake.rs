@@ -5,8 +5,9 @@
 //! and DISCONNECT are decoded, and later bytes stay in the input for the connection's loop.
 
 use std::{
-    future::{pending, poll_fn},
+    future::poll_fn,
     net::SocketAddr,
+    task::{Context as TaskContext, Poll, ready},
     time::Duration,
 };
 
@@ -37,7 +38,7 @@ const OWN_BYTES: usize = 4 << 10;
 const AUTH_BYTES_MAX: u32 = 16 << 10;
 
 /// The time for which a client that has closed its sending half can still expect a CONNACK.
-const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
+pub(super) const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 
 /// A connection before its CONNACK.
 pub(super) struct Handshake<'c> {
@@ -141,12 +142,21 @@ impl Handshake<'_> {
     /// them would only delay other logins.
     pub(super) async fn abandoned(&mut self) -> Rejected {
         self.context.env.sleep(HALF_CLOSE_GRACE).await;
-        if self.input.len() == 0
-            && let Err(rejected) = self.fill().await
-        {
-            return rejected;
+        poll_fn(|task| self.poll_closed(task)).await
+    }
+
+    /// Returns `Ready` if the stream has ended right after CONNECT. Once the client has sent more,
+    /// this reads nothing and stays `Pending`.
+    pub(super) fn poll_closed(&mut self, task: &mut TaskContext<'_>) -> Poll<Rejected> {
+        if self.input.len() > 0 {
+            return Poll::Pending;
         }
-        pending().await
+
+        match ready!(self.input.poll_fill(&mut *self.stream, task, OWN_BYTES)) {
+            Ok(0) => Poll::Ready(Rejected::Ended("connection_lost")),
+            Ok(_) => Poll::Pending,
+            Err(error) => Poll::Ready(Rejected::of_stream(&error)),
+        }
     }
 
     /// Grows the full buffer of a large packet. Under pressure this waits for the whole rest of the

@@ -292,24 +292,29 @@ impl Attempt<'_> {
     }
 
     fn failed(&self, error: LoginError) -> Rejected {
-        let (reason, what) = match error {
-            LoginError::BadCredentials => (
-                ReasonCode::BAD_USER_NAME_OR_PASSWORD,
-                "invalid user name or password",
-            ),
-            LoginError::Banned => (ReasonCode::BANNED, "banned"),
-            LoginError::Revoked => (
-                ReasonCode::NOT_AUTHORIZED,
-                "the client certificate is revoked",
-            ),
-            LoginError::Busy => (ReasonCode::SERVER_BUSY, "too many logins are waiting"),
-            LoginError::Unavailable => (
-                ReasonCode::SERVER_UNAVAILABLE,
-                "the login cannot be checked now",
-            ),
-        };
-        Rejected::of_client(self.connect, DecodeError::new(reason, what))
+        Rejected::of_client(self.connect, login_error(error))
     }
+}
+
+/// Maps a failed login to the error for CONNACK.
+pub(super) fn login_error(error: LoginError) -> DecodeError {
+    let (reason, what) = match error {
+        LoginError::BadCredentials => (
+            ReasonCode::BAD_USER_NAME_OR_PASSWORD,
+            "invalid user name or password",
+        ),
+        LoginError::Banned => (ReasonCode::BANNED, "banned"),
+        LoginError::Revoked => (
+            ReasonCode::NOT_AUTHORIZED,
+            "the client certificate is revoked",
+        ),
+        LoginError::Busy => (ReasonCode::SERVER_BUSY, "too many logins are waiting"),
+        LoginError::Unavailable => (
+            ReasonCode::SERVER_UNAVAILABLE,
+            "the login cannot be checked now",
+        ),
+    };
+    DecodeError::new(reason, what)
 }
 
 /// Returns the part of an assigned client id that makes the id unique.
