@@ -258,6 +258,8 @@ impl Retained {
         let is_derived = matches!(derived, Ok(true));
         if !is_derived {
             tracing::warn!(
+                client_id = "",
+                reason = "unavailable",
                 "failed to wait for retained messages to be stored; a new subscription may get some late"
             );
         }

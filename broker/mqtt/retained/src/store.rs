@@ -334,7 +334,10 @@ impl RetainedStore {
         if self.core().stop.is_cancelled() {
             return;
         }
+        // The fields `client_id` and `reason` make the log limit the rate of this warning.
         tracing::warn!(
+            client_id = "",
+            reason = "timeout",
             partition = %self.topic.partition_name(index),
             "timed out waiting for retained messages to load; a new subscription may get some late"
         );

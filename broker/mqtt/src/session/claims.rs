@@ -168,7 +168,12 @@ impl Claims {
             Ok(_) => entry.state.lock().note_claimed(claim, user),
             Err(AppendError::InvalidProducerEpoch) => self.lose(entry),
             Err(error) => {
-                tracing::warn!(%error, "failed to claim session ownership");
+                tracing::warn!(
+                    client_id = %entry.client_id,
+                    reason = "unavailable",
+                    %error,
+                    "failed to claim session ownership"
+                );
                 return false;
             }
         }

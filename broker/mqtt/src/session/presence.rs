@@ -169,7 +169,12 @@ impl ConnectionEvents {
             if (is_fenced && entry.state.lock().claim() == claim) || self.has_later(event) {
                 return false;
             }
-            tracing::warn!(client_id = %entry.client_id, %error, "failed to store a presence event; retrying");
+            tracing::warn!(
+                client_id = %entry.client_id,
+                reason = "unavailable",
+                %error,
+                "failed to store a presence event; retrying"
+            );
             self.core.env.sleep(RETRY_PAUSE).await;
         }
     }

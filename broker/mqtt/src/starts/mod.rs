@@ -284,6 +284,8 @@ impl StartFinder {
         let mut start = known_end.unwrap_or(Offset::ZERO);
         if reader.is_none_or(|reader| reader.is_catching_up()) {
             tracing::warn!(
+                client_id = "",
+                reason = "unavailable",
                 partition = %self.core.partition_name(id),
                 "partition is unavailable; a new subscription may get earlier messages from it"
             );

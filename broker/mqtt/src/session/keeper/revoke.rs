@@ -33,7 +33,12 @@ impl Keeper {
             .find_offline(|stored| self.sessions.is_removed(stored.user().as_ref()));
         for client in removed.await {
             if let Err(code) = self.wake(&client).await {
-                tracing::warn!(client_id = %client, %code, "failed to end a removed user's session");
+                tracing::warn!(
+                    client_id = %client,
+                    reason = "unavailable",
+                    %code,
+                    "failed to end a removed user's session"
+                );
                 is_done = false;
             }
         }
@@ -54,7 +59,12 @@ impl Keeper {
         }
         // The will must not come back at a restart after the ban.
         if let Err(error) = self.writer.store_offline(entry, epoch).await {
-            tracing::warn!(%error, "failed to persist that a banned client's will is dropped");
+            tracing::warn!(
+                client_id = %entry.client_id,
+                reason = "unavailable",
+                %error,
+                "failed to persist that a banned client's will is dropped"
+            );
         }
     }
 }

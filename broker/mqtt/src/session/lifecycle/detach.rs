@@ -72,7 +72,12 @@ impl SessionLifecycle {
         // only repeats QoS 1.
         let stored = self.writer.store_offline(entry, epoch).await;
         if let Err(error) = &stored {
-            tracing::warn!(%error, "failed to persist offline session state");
+            tracing::warn!(
+                client_id = %entry.client_id,
+                reason = "unavailable",
+                %error,
+                "failed to persist offline session state"
+            );
         }
         if delay_s == Some(0) {
             self.publish_pending_will(entry, epoch);
@@ -227,7 +232,7 @@ impl SessionLifecycle {
                     .applied_to(part, last.last_offset.next())
                     .await
             }
-            Err(error) => report_failed_deletion(error),
+            Err(error) => report_failed_deletion(&entry.client_id, error),
         }
     }
 

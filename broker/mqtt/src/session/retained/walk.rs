@@ -48,7 +48,12 @@ impl Walker<'_> {
         let mut stride = match stride {
             Ok(stride) => stride,
             Err(error) => {
-                tracing::warn!(%client_id, %error, "failed to read retained messages; retrying");
+                tracing::warn!(
+                    %client_id,
+                    reason = "unavailable",
+                    %error,
+                    "failed to read retained messages; retrying"
+                );
                 let state = &mut *self.entry.state.lock();
                 if self.is_current(state, phase) {
                     state.advance_walk(WalkEvent::Failed);

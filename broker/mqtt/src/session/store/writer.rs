@@ -38,12 +38,12 @@ pub(crate) struct SessionWriter {
 }
 
 /// Logs that the tombstones of a session were not stored.
-pub(crate) fn report_failed_deletion(error: AppendError) {
+pub(crate) fn report_failed_deletion(client_id: &str, error: AppendError) {
     if error == AppendError::InvalidProducerEpoch {
         // Another node has claimed the session since, or a retry has found the claim deleted.
         tracing::debug!("skipped the deletion of a session that this node no longer owns");
     } else {
-        tracing::warn!(%error, "failed to delete session records");
+        tracing::warn!(client_id, reason = "unavailable", %error, "failed to delete session records");
     }
 }
 
@@ -205,7 +205,7 @@ impl SessionWriter {
             let batch = std::mem::take(&mut records);
             let appended = self.append_owned(guard, &batch).await;
             if let Err(error) = appended {
-                report_failed_deletion(error);
+                report_failed_deletion(&entry.client_id, error);
             }
             ticket = Some(appended.ok()?);
         }

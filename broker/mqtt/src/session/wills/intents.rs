@@ -204,7 +204,12 @@ impl Wills {
                 let Err(error) = self.writer.write_durable(entry, epoch, build).await else {
                     break;
                 };
-                tracing::warn!(client_id = %entry.client_id, %error, "failed to persist a due will");
+                tracing::warn!(
+                    client_id = %entry.client_id,
+                    reason = "unavailable",
+                    %error,
+                    "failed to persist a due will"
+                );
                 if !matches!(error, PublishError::Transient(_)) {
                     break;
                 }
