@@ -19,7 +19,7 @@ use mainstem_broker_mqtt_routes::Router;
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_log::OpenAtEnd;
 use mainstem_metadata::{Image, Topic};
-use mainstem_record::{Offset, PartitionId};
+use mainstem_record::{Offset, PartitionId, TopicId};
 
 use crate::{
     delivery::{Deliverer, InProgress, OpenTransaction},
@@ -55,6 +55,14 @@ struct Unsettled<'a> {
     reader: Option<Reader>,
     /// False if the subscription may begin at a lower bound, should the leader not answer in time.
     is_required: bool,
+}
+
+/// The partitions of a Kafka topic without whose exact ends a subscription cannot begin.
+#[derive(Clone, Copy)]
+enum RequiredPartitions {
+    None,
+    Only(PartitionId),
+    All,
 }
 
 /// Whether a filter has wildcards, or names a topic that a route matches or has matched.
@@ -118,25 +126,51 @@ impl Start {
     }
 }
 
+// === impl RequiredPartitions ===
+
+impl RequiredPartitions {
+    fn contains(self, id: PartitionId) -> bool {
+        match self {
+            Self::None => false,
+            Self::Only(only) => only == id,
+            Self::All => true,
+        }
+    }
+}
+
 // === impl StartFinder ===
 
 impl StartFinder {
     /// Whether a subscription cannot begin without the exact end of the partition `id`. In the
     /// other partitions a lower bound will do, which misses nothing even if `image` is outdated.
     pub(crate) fn depends_on(&self, image: &Image, filter: &str, id: PartitionId) -> bool {
+        self.required_in(image, filter, id.topic).contains(id)
+    }
+
+    /// Like [`StartFinder::depends_on`], for all partitions of a topic.
+    fn required_in(&self, image: &Image, filter: &str, topic: TopicId) -> RequiredPartitions {
         // An outage of presence must not keep clients from the broker's statistics.
         if split_first_level(filter).0 == mainstem_broker_mapping::presence::ALIAS_LEVEL
             && image
                 .presence_topic()
-                .is_some_and(|topic| topic.id == id.topic)
+                .is_some_and(|presence| presence.id == topic)
         {
-            return false;
+            return RequiredPartitions::None;
         }
-        let overflow = image.topic(OVERFLOW_TOPIC).map(|topic| topic.id);
-        match self.own_partition(image, filter) {
-            Some(own) => own == id,
-            None if overflow == Some(id.topic) => !self.router.has_never_overflowed(image, filter),
-            None => may_be_routed(image, filter),
+        if let Some(own) = self.own_partition(image, filter) {
+            return RequiredPartitions::Only(own);
+        }
+
+        let overflow = image.topic(OVERFLOW_TOPIC).map(|overflow| overflow.id);
+        let may_get_publishes = if overflow == Some(topic) {
+            !self.router.has_never_overflowed(image, filter)
+        } else {
+            may_be_routed(image, filter)
+        };
+        if may_get_publishes {
+            RequiredPartitions::All
+        } else {
+            RequiredPartitions::None
         }
     }
 
@@ -165,6 +199,7 @@ impl StartFinder {
         let mut unsettled = Vec::new();
         for topic in self.router.relevant_topics(image, [filter]) {
             let has_last_values = self.retained.retains_last_values(topic);
+            let mut required = None;
             all.reserve(topic.partitions.len());
             for id in partitions_of(topic) {
                 let reader = self.core.reader(id).ok();
@@ -175,11 +210,18 @@ impl StartFinder {
                     all.push(Start::at(id, end));
                     continue;
                 }
+
+                let required =
+                    required.get_or_insert_with(|| self.required_in(image, filter, topic.id));
+                let has_tail = reader
+                    .as_ref()
+                    .is_some_and(|reader| reader.local().is_none());
+                let is_led_here = !has_tail && self.core.leads(id);
                 unsettled.push(Unsettled {
                     topic,
                     id,
                     reader,
-                    is_required: self.core.leads(id) || self.depends_on(image, filter, id),
+                    is_required: is_led_here || required.contains(id),
                 });
             }
         }
