@@ -19,6 +19,8 @@ const CALM_INTERVAL: Duration = Duration::from_millis(250);
 /// The end of `mainstem.drain.ms` in which a stopping node no longer paces, so that the last MQTT
 /// clients and the Kafka clients can finish their requests. At most half of that time is reserved.
 const CLOSING_RESERVE: Duration = Duration::from_secs(3);
+/// The number of connections that a wave of cohorts must reach, so that their writes share batches.
+const WAVE_CONNECTIONS_MIN: usize = 1024;
 
 /// The running client listeners of a node.
 #[derive(Clone, Default)]
@@ -145,6 +147,28 @@ impl RunningListeners {
                 break;
             }
             env.sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Asks all MQTT connections to close, each wave as soon as the one before it has run. A large
+    /// fleet that was woken at once would keep every other task waiting for seconds, and would need
+    /// the memory for all its closes at the same time.
+    pub(super) async fn drain_mqtt_in_waves(&self, env: &Env, deadline: Duration) {
+        let mut woken = 0;
+        for listening in &self.mqtt {
+            for cohort in 0..COHORTS {
+                woken += listening.drain_cohort(cohort);
+                if woken < WAVE_CONNECTIONS_MIN {
+                    continue;
+                }
+
+                woken = 0;
+                // This task runs after those that are already woken.
+                let _ = env.start("drain", async {}).await;
+                if env.now() >= deadline {
+                    return;
+                }
+            }
         }
     }
 }

@@ -40,6 +40,12 @@ use self::{
 };
 pub use self::{guards::unusable_files, listeners::Listeners};
 
+/// The time from the beginning of a stop after which the remaining MQTT sessions and wills are left
+/// to their next owners. The systemd unit and the Helm chart kill the node 5 s later.
+const STOP_TIME: Duration = Duration::from_secs(30);
+/// The part of [`STOP_TIME`] that the default `mainstem.drain.ms` leaves, and that a longer one adds to.
+const STOP_TIME_BESIDES_DRAIN: Duration = Duration::from_secs(20);
+
 /// The error for a node that fails to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -321,6 +327,8 @@ impl Node {
     /// # Errors
     /// The log or the metadata store did not close cleanly. The node has stopped regardless.
     pub async fn try_drain(&self) -> Result<(), String> {
+        let drain_time = Duration::from_millis(self.config.drain_ms);
+        let stop_deadline = self.env.now() + STOP_TIME.max(drain_time + STOP_TIME_BESIDES_DRAIN);
         let has_devices = self.serving.mqtt_connections() > 0;
         let paced_with = self
             .peers()
@@ -337,7 +345,11 @@ impl Node {
         }
         self.core.announce_stop().await;
         self.stop.cancel();
-        let deadline = self.env.now() + Duration::from_millis(self.config.drain_ms);
+
+        let deadline = self.env.now() + drain_time;
+        if let Some(broker) = &self.broker {
+            broker.mqtt().begin_stop(stop_deadline);
+        }
         if let Some(peers) = paced_with {
             self.serving.pace_stop(&self.core, peers, deadline).await;
             self.timekeeper.close().await;
@@ -345,23 +357,8 @@ impl Node {
         if let Some(ticket_keys) = &self.ticket_keys {
             ticket_keys.close();
         }
-        for listening in self.serving.all() {
-            listening.stop_accepting();
-        }
-        for listening in self.serving.all() {
-            listening.begin_drain();
-        }
-        let mut aborted = 0;
-        for listening in self.serving.all() {
-            let left = deadline.saturating_sub(self.env.now());
-            aborted += listening.drained(&self.env, left).await;
-        }
-        if aborted > 0 {
-            tracing::warn!(
-                aborted,
-                "aborted connections that did not close within mainstem.drain.ms"
-            );
-        }
+        self.close_connections(deadline, stop_deadline).await;
+
         match &self.broker {
             Some(broker) => broker.close().await,
             None => self.core.close().await,
@@ -385,5 +382,43 @@ impl Node {
             cluster.peers.close().await;
         }
         closed
+    }
+
+    /// Asks all connections to close, and aborts those that are still open at `deadline`.
+    async fn close_connections(&self, deadline: Duration, stop_deadline: Duration) {
+        for listening in self.serving.all() {
+            listening.stop_accepting();
+        }
+        if let Some(broker) = &self.broker {
+            broker.mqtt().begin_closing_all();
+        }
+
+        // The time in which connections wait for their wave is not theirs to finish requests.
+        let began = self.env.now();
+        let waves = self.serving.drain_mqtt_in_waves(&self.env, stop_deadline);
+        waves.await;
+        let deadline = stop_deadline.min(deadline + (self.env.now() - began));
+        for listening in self.serving.all() {
+            listening.begin_drain();
+        }
+
+        let mut aborted = 0;
+        for listening in self.serving.all() {
+            let left = deadline.saturating_sub(self.env.now());
+            aborted += listening.drained(&self.env, left).await;
+        }
+        if aborted == 0 {
+            return;
+        }
+        tracing::warn!(
+            aborted,
+            "aborted connections that did not close within mainstem.drain.ms"
+        );
+
+        // Aborting a large fleet takes seconds, and only then do all sessions know of their end.
+        for listening in &self.serving.mqtt {
+            let left = stop_deadline.saturating_sub(self.env.now());
+            listening.drained(&self.env, left).await;
+        }
     }
 }

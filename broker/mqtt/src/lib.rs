@@ -65,6 +65,7 @@ use std::{
     net::SocketAddr,
     pin::{Pin, pin},
     sync::Arc,
+    time::Duration,
 };
 
 pub use crate::sparkplug::SparkplugBirths;
@@ -146,6 +147,18 @@ impl Mqtt {
     #[inline]
     pub fn admin(&self) -> &MqttAdmin {
         &self.admin
+    }
+
+    /// Begins the node's stop. The ends of connections are now written together, and
+    /// [`Mqtt::close`] waits for them and their wills until `deadline` of the monotonic clock.
+    pub fn begin_stop(&self, deadline: Duration) {
+        self.connections.sessions.stop.begin(deadline);
+    }
+
+    /// Tells the engine that a stopping node is about to close all remaining connections. The wills
+    /// then wait until the ends of those connections are stored.
+    pub fn begin_closing_all(&self) {
+        self.connections.sessions.stop.begin_closing_all();
     }
 
     /// Sends [`SessionEvent::Shutdown`] to every connection, and makes the positions of persistent
@@ -332,8 +345,7 @@ impl Mqtt {
         self.connections.sessions.online.len()
     }
 
-    /// Returns this node's cumulative MQTT counters. The call visits every partition that the node
-    /// leads.
+    /// Returns this node's cumulative MQTT counters.
     pub fn totals(&self) -> MqttTotals {
         MqttTotals::of(&self.connections.core, &self.connections.metrics)
     }

@@ -130,7 +130,8 @@ pub(crate) const OVERDUE_WILL_PAUSE: Duration = Duration::from_secs(3);
 /// and that a CONNACK then waits for the old will.
 pub(crate) const TAKEOVER_WAIT: Duration = Duration::from_secs(3);
 
-/// The longest time that a stopping node waits for the wills of the connections that it has closed.
+/// The time without progress after which a stopping node no longer waits for the sessions and wills
+/// of the connections that it has closed.
 pub(crate) const ENDINGS_WAIT: Duration = Duration::from_secs(3);
 
 /// The longest time that a node waits for another node to release a session before claiming the

@@ -32,7 +32,7 @@ use crate::{
         claims::Claims,
         connection::Connections,
         keeper::Keeper,
-        lifecycle::{EndedClaims, SessionLifecycle, connect_queue::ConnectQueue},
+        lifecycle::{EndedClaims, SessionLifecycle, WaitingWills, connect_queue::ConnectQueue},
         presence::ConnectionEvents,
         retained::join::RetainedJoins,
         store::{Sessions, writer::SessionWriter},
@@ -175,6 +175,7 @@ impl Mqtt {
             wills: wills.clone(),
             events: events.clone(),
             ended_claims: EndedClaims::default(),
+            waiting_wills: WaitingWills::default(),
         });
         let keeper = Arc::new(Keeper {
             core: core.clone(),

@@ -168,7 +168,7 @@ serviceMonitor:
   interval: 15s
   labels: {}
 
-# 5 s for Services to drop the pod, and 35 s for the node to stop. Keep it 30 s above `mainstem.drain.ms`.
+# 5 s for Services to drop the pod, and 35 s for the node to stop. If you raise `mainstem.drain.ms`, keep this 30 s above it.
 # Brokers get `brokers.syncWaitSeconds` and `brokers.majorityWaitSeconds` more.
 terminationGracePeriodSeconds: 40
 

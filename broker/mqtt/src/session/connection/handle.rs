@@ -403,10 +403,12 @@ impl Session {
     /// Ends the connection, after an orderly DISCONNECT or a close by the node.
     pub async fn disconnect(mut self, end: Disconnect) {
         self.is_ended = true;
-        self.connections
-            .lifecycle
-            .end_connection(&self.entry, self.epoch, end)
-            .await;
+        let lifecycle = &self.connections.lifecycle;
+        if lifecycle.sessions.stop.has_begun() {
+            lifecycle.end_connection_at_stop(&self.entry, self.epoch, end);
+        } else {
+            lifecycle.end_connection(&self.entry, self.epoch, end).await;
+        }
     }
 }
 
@@ -415,6 +417,14 @@ impl Drop for Session {
         if self.is_ended {
             return;
         }
+
+        let lifecycle = &self.connections.lifecycle;
+        let sessions = &lifecycle.sessions;
+        if sessions.stop.has_begun() {
+            let ending = lifecycle.ending_at_stop(&self.entry, self.epoch, Disconnect::LOST);
+            return sessions.spawn_ending("mqtt connection lost", ending);
+        }
+
         let connections = self.connections.clone();
         let entry = self.entry.clone();
         let epoch = self.epoch;

@@ -140,7 +140,12 @@ impl Session {
             }
         }
 
+        // The rest is kept only in memory, where no operator would see it any more.
         let sessions = &self.connections.sessions;
+        if sessions.stop.is_closing_all() {
+            return;
+        }
+
         let at_ms = departure.at_ms;
         let previous = sessions.devices.remember(self.client_id(), departure);
         if previous.is_some_and(|previous| is_loss(previous.reason)) {

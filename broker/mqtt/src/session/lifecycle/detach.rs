@@ -20,6 +20,14 @@ use crate::{
     types::Disconnect,
 };
 
+/// The terms on which a session is left when its connection has ended.
+pub(super) struct Absent {
+    pub(super) epoch: u32,
+    pub(super) expiry_s: u32,
+    /// The delay of the will. `None` without a will.
+    pub(super) delay_s: Option<u32>,
+}
+
 impl SessionLifecycle {
     /// Handles the end of a connection. Does nothing if another connection has taken over.
     pub(crate) fn end_connection<'a>(
@@ -51,17 +59,11 @@ impl SessionLifecycle {
         entry: &Arc<SessionEntry>,
         end: &Disconnect,
     ) -> Option<CancellationToken> {
-        self.events.report_end(entry).await;
-        let (epoch, expiry_s, delay_s) = {
-            let mut state = entry.state.lock();
-            state.disconnect(end, self.core.config.mqtt.session_expiry_s_max);
-            self.sessions.revoke(&mut state);
-            (
-                state.epoch(),
-                state.expiry_s(),
-                state.will().map(|will| will.delay_s),
-            )
-        };
+        let Absent {
+            epoch,
+            expiry_s,
+            delay_s,
+        } = self.apply_end(entry, end).await;
         if expiry_s == 0 {
             self.end_session(entry).await;
             return None;
@@ -85,6 +87,20 @@ impl SessionLifecycle {
         let delay_s = delay_s.filter(|delay_s| *delay_s > 0);
         self.start_timers(entry, epoch, expiry_s, delay_s, 0);
         stored.ok().flatten()
+    }
+
+    /// Reports the end of a detached connection, and applies it to the session's expiry and will.
+    pub(super) async fn apply_end(&self, entry: &Arc<SessionEntry>, end: &Disconnect) -> Absent {
+        self.events.report_end(entry).await;
+
+        let mut state = entry.state.lock();
+        state.disconnect(end, self.core.config.mqtt.session_expiry_s_max);
+        self.sessions.revoke(&mut state);
+        Absent {
+            epoch: state.epoch(),
+            expiry_s: state.expiry_s(),
+            delay_s: state.will().map(|will| will.delay_s),
+        }
     }
 
     /// Starts the will delay and session expiry timers of a session that has been offline for

@@ -6,13 +6,14 @@ pub(crate) mod connect_queue;
 mod detach;
 mod ended_claims;
 mod release;
+mod stop;
 mod takeover;
 
 use std::sync::Arc;
 
 use mainstem_broker_core::Core;
 
-pub(crate) use self::ended_claims::EndedClaims;
+pub(crate) use self::{ended_claims::EndedClaims, stop::WaitingWills};
 use super::{
     claims::Claims,
     presence::ConnectionEvents,
@@ -39,4 +40,5 @@ pub(crate) struct SessionLifecycle {
     pub(crate) wills: Arc<Wills>,
     pub(crate) events: Arc<ConnectionEvents>,
     pub(crate) ended_claims: EndedClaims,
+    pub(crate) waiting_wills: WaitingWills,
 }

@@ -6,15 +6,17 @@ pub(crate) mod batch;
 pub(crate) mod devices;
 mod entries;
 pub(crate) mod fence;
+mod gather;
 pub(crate) mod keeping;
 pub(crate) mod owners;
-mod park;
+pub(crate) mod park;
 mod record_set;
 mod rejections;
 mod reload;
 pub(crate) mod restore;
 mod rights;
 mod stalls;
+mod stop;
 pub(crate) mod table;
 pub(crate) mod timers;
 pub(crate) mod writer;
@@ -31,19 +33,14 @@ use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
 use self::{
-    devices::Devices, entries::Entries, fence::Fences, owners::Owners, stalls::Stalls,
+    devices::Devices, entries::Entries, fence::Fences, owners::Owners, stalls::Stalls, stop::Stop,
     timers::Timers,
 };
 use super::{
     inbox::{DeliveryBudget, QueueLimits, ReplayGate},
     state::SessionEntry,
 };
-use crate::{
-    incidents::Incidents,
-    limits::{ENDINGS_WAIT, UNMARKED_QOS2_MAX},
-    metrics::MqttMetrics,
-    rules::Rules,
-};
+use crate::{incidents::Incidents, limits::UNMARKED_QOS2_MAX, metrics::MqttMetrics, rules::Rules};
 
 /// The name of the internal Kafka topic that stores the state of MQTT sessions.
 pub const SESSIONS_TOPIC: &str = mainstem_broker_core::internal_topics::SESSIONS;
@@ -81,6 +78,7 @@ pub(crate) struct Sessions {
     /// The background tasks that publish wills and delete sessions after a connection has ended. A
     /// stopping node waits for these tasks.
     endings: TaskTracker,
+    pub(crate) stop: Stop,
     pub(crate) stalls: Stalls,
     pub(crate) fences: Fences,
     is_closing: AtomicBool,
@@ -101,6 +99,7 @@ impl Sessions {
             rules,
             numbers: AtomicU64::new(1),
             owners: Owners::new(store.clone()),
+            stop: Stop::new(store.partition_count()),
             store,
             entries: Entries::default(),
             online: DashMap::new(),
@@ -204,10 +203,7 @@ impl Sessions {
     pub(crate) async fn close(&self) {
         // Wait for the endings first, while this node still accepts the appends that other nodes
         // forward.
-        self.endings.close();
-        // After the timeout, unfinished work stays in the sessions' records for the next owners.
-        let ended = self.endings.wait();
-        let _ = self.core.env.timeout(ENDINGS_WAIT, ended).await;
+        self.finish_endings().await;
         self.is_closing.store(true, Ordering::SeqCst);
         for entry in &self.all_online() {
             entry.notify.notify_one();

@@ -7,12 +7,29 @@
 
 use std::sync::Arc;
 
-use mainstem_broker_mqtt_base::PublishError;
+use mainstem_broker_core::routing::AccessTicket;
+use mainstem_broker_mqtt_base::{PublishError, append_error};
+use mainstem_log::AppendError;
 use mainstem_record::Offset;
 use tokio_util::sync::CancellationToken;
 
 use super::writer::SessionWriter;
 use crate::session::state::{SessionEntry, SessionState, encode};
+
+/// The part of an offline session's state that a write stores.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OfflineWrite {
+    Whole,
+    /// For a session that is already stored as offline, and whose will has gone since.
+    WithoutPositions,
+}
+
+/// An enqueued write of an offline session.
+pub(crate) struct WrittenOffline {
+    pub(crate) ticket: AccessTicket,
+    /// True if the stored records hold all of the session after this write.
+    is_parkable: bool,
+}
 
 // === impl SessionWriter ===
 
@@ -25,20 +42,54 @@ impl SessionWriter {
         entry: &Arc<SessionEntry>,
         epoch: u32,
     ) -> Result<Option<CancellationToken>, PublishError> {
-        let stored = self.try_store_offline(entry, epoch).await;
-        let needs_reload =
-            matches!(stored, Err(PublishError::Transient(_))) && entry.state.lock().needs_reload();
-        if needs_reload && self.reload_positions(entry).await {
-            return self.try_store_offline(entry, epoch).await;
-        }
-        stored
+        let writing = self.write_offline(entry, epoch, OfflineWrite::Whole);
+        let Some(written) = writing.await? else {
+            return Ok(None);
+        };
+
+        let writer = self.clone();
+        let entry = entry.clone();
+        let stored = CancellationToken::new();
+        let storing = stored.clone().drop_guard();
+        self.core.spawn("mqtt session park", async move {
+            let parking = async {
+                let appended = written.ticket.await;
+                entry.state.lock().note_stored(epoch, appended.is_ok());
+                drop(storing);
+                // If the write has failed, only the entry knows the session's state.
+                if let Ok(appended) = appended
+                    && written.is_parkable
+                {
+                    writer.park(&entry, epoch, appended.last_offset).await;
+                }
+            };
+            writer.core.stop.run_until_cancelled(parking).await;
+        });
+        Ok(Some(stored))
     }
 
-    async fn try_store_offline(
+    /// Enqueues the state of an offline session. Returns `None` if the session is online again.
+    pub(crate) async fn write_offline(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
         epoch: u32,
-    ) -> Result<Option<CancellationToken>, PublishError> {
+        part: OfflineWrite,
+    ) -> Result<Option<WrittenOffline>, PublishError> {
+        let written = self.try_write_offline(entry, epoch, part).await;
+        let needs_reload =
+            matches!(written, Err(PublishError::Transient(_))) && entry.state.lock().needs_reload();
+        if needs_reload && self.reload_positions(entry).await {
+            return self.try_write_offline(entry, epoch, part).await;
+        }
+        written
+    }
+
+    async fn try_write_offline(
+        &self,
+        entry: &SessionEntry,
+        epoch: u32,
+        part: OfflineWrite,
+    ) -> Result<Option<WrittenOffline>, PublishError> {
         let client = &entry.client_id;
         let mut is_parkable = false;
         let build = |state: &mut SessionState| {
@@ -46,37 +97,43 @@ impl SessionWriter {
                 return Vec::new();
             }
             is_parkable = state.is_parkable();
+
             // Use one batch, so that a subscription loses its starts only together with the cursors
             // that replace them.
-            let mut records = state.retire_starts(client);
+            let mut records = match part {
+                OfflineWrite::Whole => state.retire_starts(client),
+                OfflineWrite::WithoutPositions => Vec::new(),
+            };
             if self.sessions.has_intent_marks() {
                 records.extend(entry.due_marks(state));
             }
             records.extend(entry.intent_tombstones(&state.unfinished_pubrels()));
             records.push(encode::session(client, state));
-            records.push(encode::outbound(client, state));
+            if part == OfflineWrite::Whole {
+                records.push(encode::outbound(client, state));
+            }
             records
         };
-        let Some(ticket) = self.write(entry, epoch, build).await? else {
-            return Ok(None);
+        let ticket = self.write(entry, epoch, build).await?;
+        Ok(ticket.map(|ticket| WrittenOffline {
+            ticket,
+            is_parkable,
+        }))
+    }
+
+    /// Waits until the write of an offline session is durable, and does not park the session.
+    pub(crate) async fn until_stored(
+        &self,
+        entry: &SessionEntry,
+        epoch: u32,
+        ticket: AccessTicket,
+    ) -> Result<(), PublishError> {
+        let Some(appended) = self.core.stop.run_until_cancelled(ticket).await else {
+            return Err(append_error(&AppendError::Closed));
         };
-        let writer = self.clone();
-        let entry = entry.clone();
-        let stored = CancellationToken::new();
-        let storing = stored.clone().drop_guard();
-        self.core.spawn("mqtt session park", async move {
-            let parking = async {
-                let appended = ticket.await;
-                entry.state.lock().note_stored(epoch, appended.is_ok());
-                drop(storing);
-                // If the write has failed, only the entry knows the session's state.
-                if let Some(appended) = appended.ok().filter(|_| is_parkable) {
-                    writer.park(&entry, epoch, appended.last_offset).await;
-                }
-            };
-            writer.core.stop.run_until_cancelled(parking).await;
-        });
-        Ok(Some(stored))
+
+        entry.state.lock().note_stored(epoch, appended.is_ok());
+        appended.map(drop).map_err(|error| append_error(&error))
     }
 
     async fn park(&self, entry: &SessionEntry, epoch: u32, last_record: Offset) {

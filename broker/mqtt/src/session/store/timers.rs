@@ -62,8 +62,12 @@ impl Timers {
         running.0 += 1;
         let key = (due, running.0);
         running.1.insert(key, Timer { entry, epoch, kind });
+        let is_earliest = running.1.keys().next() == Some(&key);
         drop(running);
-        self.changed.notify_one();
+
+        if is_earliest {
+            self.changed.notify_one();
+        }
         key
     }
 

@@ -232,6 +232,10 @@ impl SessionWriter {
         match access.map_err(|_| AppendError::NotLeader)? {
             PartitionAccess::Local(..) => {
                 let item = Item::new(append, Some(guard))?;
+                if self.sessions.stop.has_begun() {
+                    return self.enqueue_gathered(id, item).await;
+                }
+
                 let append = self.leader.enqueue_items(id, &[&item], None).await.pop();
                 append.ok_or(AppendError::NotLeader)?.ticket
             }

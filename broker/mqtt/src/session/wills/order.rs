@@ -8,7 +8,11 @@ use tokio_util::sync::CancellationToken;
 use super::Wills;
 use crate::{
     limits::{WILL_HOLDS_CONNECTS, WILL_RETRY_FOR},
-    session::state::{SessionEntry, due_wills::DueWill, order::Pending},
+    session::state::{
+        SessionEntry, SessionState,
+        due_wills::DueWill,
+        order::{Appends, Pending},
+    },
     types::Will,
 };
 
@@ -35,11 +39,27 @@ impl Wills {
         will: Option<Arc<DueWill>>,
     ) -> Option<Pending> {
         let mut state = entry.state.lock();
-        let earlier = state.pending();
         let appends = state.take_appends();
         if will.is_none() && appends.is_none() {
-            return earlier;
+            return state.pending();
         }
+
+        let (pending, work) = self.begin_wind_up(entry, &mut state, appends, will);
+        drop(state);
+        self.sessions.spawn_ending("mqtt will", work);
+        Some(pending)
+    }
+
+    /// Makes the client's later effects wait for the `appends` and the `will` of an ended connection.
+    /// Returns the signal for them, and the work that the caller must run to its end.
+    pub(crate) fn begin_wind_up(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        state: &mut SessionState,
+        appends: Option<Arc<Appends>>,
+        will: Option<Arc<DueWill>>,
+    ) -> (Pending, impl Future<Output = ()> + use<>) {
+        let earlier = state.pending();
         let due_at = self.core.env.now();
         let pending = Pending {
             done: CancellationToken::new(),
@@ -47,13 +67,14 @@ impl Wills {
         };
         state.hold_until(pending.clone());
         let epoch = state.epoch();
-        drop(state);
-        let unpublished =
-            (will.as_ref()).map(|_| self.unpublished.begin(due_at + WILL_HOLDS_CONNECTS));
+
+        let unpublished = will
+            .as_ref()
+            .map(|_| self.unpublished.begin(due_at + WILL_HOLDS_CONNECTS));
         let done = pending.done.clone().drop_guard();
         let wills = self.clone();
         let entry = entry.clone();
-        self.sessions.spawn_ending("mqtt will", async move {
+        let work = async move {
             let _done = done;
             if let Some(earlier) = earlier {
                 earlier.wait().await;
@@ -71,7 +92,7 @@ impl Wills {
                 Box::pin(wills.delete_due_will(&entry, &due)).await;
             }
             entry.state.lock().settle_will(&due, epoch, is_over);
-        });
-        Some(pending)
+        };
+        (pending, work)
     }
 }

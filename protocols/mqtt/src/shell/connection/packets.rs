@@ -1,7 +1,9 @@
 //! Reads and decodes packets, as fast as the broker, the quotas and the node's memory allow.
 
 use std::{
+    future::poll_fn,
     io,
+    pin::pin,
     task::{Context as TaskContext, Poll},
 };
 
@@ -10,7 +12,12 @@ use mainstem_broker::{mqtt_api::EventKind, security::Rate};
 use super::{Shell, takeover::Takeover};
 use crate::{
     codec::{Frame, Packet, packet::PacketType},
-    shell::{deadlines::DRIBBLE_BYTES, end::End, throttle::Tally, trace, websocket},
+    shell::{
+        deadlines::{DRIBBLE_BYTES, before},
+        end::{CLOSE_STEP_TIMEOUT, End},
+        throttle::Tally,
+        trace, websocket,
+    },
 };
 
 /// The maximum number of bytes that are buffered behind a packet that waits, to find packets that
@@ -224,6 +231,42 @@ impl Shell<'_> {
         match self.budget.read_size(&self.input, publishes, true) {
             Some(size) => self.poll_fill(task, size),
             None => Poll::Ready(false),
+        }
+    }
+
+    /// Reads ahead as far as that is allowed. Returns `Pending` while bytes that have arrived are
+    /// still to be read.
+    pub(super) fn poll_arrived(&mut self, task: &mut TaskContext<'_>) -> Poll<()> {
+        loop {
+            match self.poll_fill_ahead(task) {
+                Poll::Ready(true) => {}
+                Poll::Pending if self.may_have_unread() => return Poll::Pending,
+                Poll::Ready(false) | Poll::Pending => return Poll::Ready(()),
+            }
+        }
+    }
+
+    /// Whether the node has ended the connection, to stop or to move the client.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.end == Some(End::Shutdown)
+    }
+
+    /// Lets a DISCONNECT that has already arrived decide the end of a drained connection, so that
+    /// the will is not published. A draining connection handles no packets itself.
+    pub(crate) async fn heed_last_disconnect(&mut self) {
+        let context = self.context;
+        let deadline = context.env.now() + CLOSE_STEP_TIMEOUT;
+        let reading = poll_fn(|task| self.poll_arrived(task));
+        before(&context.env, deadline, pin!(reading)).await;
+
+        let mut frames = self
+            .input
+            .peek(context.packet_bytes_max, PacketType::Disconnect)
+            .into_iter();
+        if let Some(frame) = frames.next() {
+            self.end = None;
+            self.packet(frame);
+            self.end(End::Shutdown);
         }
     }
 

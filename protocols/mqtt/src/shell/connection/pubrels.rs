@@ -43,13 +43,7 @@ impl Shell<'_> {
             return Poll::Ready(());
         }
 
-        let progress = loop {
-            match self.poll_fill_ahead(task) {
-                Poll::Ready(true) => {}
-                Poll::Pending if self.may_have_unread() => break Poll::Pending,
-                Poll::Ready(false) | Poll::Pending => break Poll::Ready(()),
-            }
-        };
+        let progress = self.poll_arrived(task);
 
         let context = self.context;
         for frame in self

@@ -33,6 +33,7 @@ mod promises;
 mod qos0;
 mod seeds;
 mod slow_disk;
+mod stop;
 mod store;
 mod syncs;
 mod world;

@@ -212,6 +212,11 @@ impl Node {
         self.wired.drain().await;
     }
 
+    /// The clean stop, and whether the log and the metadata store have closed cleanly.
+    pub(crate) async fn try_drain(&self) -> Result<(), String> {
+        self.wired.try_drain().await
+    }
+
     /// The links of its cluster.
     pub(crate) fn links(&self) -> &mainstem_links::Links {
         self.wired.links.as_ref().expect("a broker")

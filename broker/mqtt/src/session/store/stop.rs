@@ -1,0 +1,223 @@
+//! The state of a stopping node's work on its sessions, and the wait for that work (decision 0130).
+//!
+//! `../lifecycle/stop.rs` does the work. Whatever is not stored in time is left as a crash would
+//! leave it: the session's next owner finds older positions, and publishes the will.
+
+use std::{
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use mainstem_record::PartitionIndex;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::{Sessions, gather::GatheredWrites};
+use crate::limits::ENDINGS_WAIT;
+
+/// The maximum number of sessions whose ends are being written to one partition of
+/// `__mqtt_sessions`. A DISCONNECT needs no turn, and so waits behind at most this many ends.
+const ENDS_AT_ONCE: usize = 1024;
+/// The interval at which a wait looks at the work that is left.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// The time without a stored end after which the wills no longer wait for the remaining ends.
+const WILLS_HELD_MAX: Duration = Duration::from_secs(1);
+/// The time after the deadline in which the writes in flight may finish. A will that is stored, but
+/// still in its session's record, would be published again.
+const IN_FLIGHT_WAIT: Duration = Duration::from_secs(1);
+/// The duration of a sync from which the disk explains a lack of progress.
+const SLOW_SYNC: Duration = Duration::from_millis(250);
+
+/// The progress of the node's stop.
+pub(crate) struct Stop {
+    /// The time of the monotonic clock after which no more work begins. Set when the stop begins.
+    deadline: OnceLock<Duration>,
+    /// True once all remaining connections are closing.
+    is_closing_all: AtomicBool,
+    /// True while the wills wait for the ends of those connections.
+    holds_wills: AtomicBool,
+    /// True once the remaining work is left to the sessions' next owners.
+    has_given_up: AtomicBool,
+    /// The number of connections that have ended, and whose end is not stored.
+    pub(crate) ends_left: AtomicUsize,
+    /// The number of wills of those connections that are due, and still in their session's record.
+    pub(crate) wills_left: AtomicUsize,
+    /// By partition of `__mqtt_sessions`.
+    parts: Vec<StoppingPartition>,
+}
+
+struct StoppingPartition {
+    turns: Semaphore,
+    writes: GatheredWrites,
+}
+
+/// The reason that a wait for the remaining work has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Waited {
+    Done,
+    /// The amount of work has not changed for a while.
+    Stalled,
+    OutOfTime,
+}
+
+// === impl Stop ===
+
+impl Stop {
+    pub(super) fn new(partitions: i32) -> Self {
+        let part = |_| StoppingPartition {
+            turns: Semaphore::new(ENDS_AT_ONCE),
+            writes: GatheredWrites::default(),
+        };
+        Self {
+            deadline: OnceLock::new(),
+            is_closing_all: AtomicBool::new(false),
+            holds_wills: AtomicBool::new(false),
+            has_given_up: AtomicBool::new(false),
+            ends_left: AtomicUsize::new(0),
+            wills_left: AtomicUsize::new(0),
+            parts: (0..partitions).map(part).collect(),
+        }
+    }
+
+    pub(crate) fn begin(&self, deadline: Duration) {
+        self.deadline.get_or_init(|| deadline);
+    }
+
+    pub(crate) fn has_begun(&self) -> bool {
+        self.deadline.get().is_some()
+    }
+
+    pub(crate) fn is_out_of_time(&self, now: Duration) -> bool {
+        self.deadline.get().is_some_and(|deadline| now >= *deadline)
+    }
+
+    pub(crate) fn begin_closing_all(&self) {
+        self.is_closing_all.store(true, Ordering::SeqCst);
+        self.holds_wills.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is_closing_all(&self) -> bool {
+        self.is_closing_all.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn has_given_up(&self) -> bool {
+        self.has_given_up.load(Ordering::SeqCst)
+    }
+
+    /// Waits for a turn to write the end of a session. Returns `None` once the node has given up.
+    pub(crate) async fn turn(&self, index: PartitionIndex) -> Option<SemaphorePermit<'_>> {
+        self.part(index).turns.acquire().await.ok()
+    }
+
+    pub(super) fn writes(&self, index: PartitionIndex) -> &GatheredWrites {
+        &self.part(index).writes
+    }
+
+    fn part(&self, index: PartitionIndex) -> &StoppingPartition {
+        &self.parts[index.0.unsigned_abs() as usize]
+    }
+
+    fn give_up(&self) {
+        self.has_given_up.store(true, Ordering::SeqCst);
+        for part in &self.parts {
+            part.turns.close();
+        }
+    }
+}
+
+// === impl Sessions ===
+
+impl Sessions {
+    /// Waits until the ends of all connections are stored, if the wills have to wait for that. The
+    /// ends may be stuck at a partition that is down, so a stall releases the wills for good.
+    pub(crate) async fn until_wills_may_follow(&self) {
+        let stop = &self.stop;
+        if !stop.holds_wills.load(Ordering::SeqCst) {
+            return;
+        }
+
+        let ends = || self.online.len() + stop.ends_left.load(Ordering::SeqCst);
+        self.until_none_left(ends, WILLS_HELD_MAX).await;
+        stop.holds_wills.store(false, Ordering::SeqCst);
+    }
+
+    /// Waits for the work that follows the end of connections, and logs what is left of it.
+    pub(super) async fn finish_endings(&self) {
+        let stop = &self.stop;
+        self.endings.close();
+        let waited = self.until_endings_done().await;
+        if waited != Waited::Done {
+            stop.give_up();
+        }
+        if waited == Waited::OutOfTime {
+            let in_flight = self.endings.wait();
+            let _ = self.core.env.timeout(IN_FLIGHT_WAIT, in_flight).await;
+        }
+
+        let sessions = stop.ends_left.load(Ordering::SeqCst);
+        let wills = stop.wills_left.load(Ordering::SeqCst);
+        if sessions + wills + self.endings.len() == 0 {
+            return;
+        }
+        let reason = match waited {
+            Waited::OutOfTime => "out_of_time",
+            Waited::Done | Waited::Stalled => "unavailable",
+        };
+        tracing::warn!(
+            sessions,
+            wills,
+            reason,
+            "left unstored mqtt sessions and wills to other nodes or the next start"
+        );
+    }
+
+    async fn until_endings_done(&self) -> Waited {
+        let work = || match self.endings.len() {
+            0 => 0,
+            // The number of tasks alone can stay the same while one will follows another.
+            tasks => tasks + self.stop.wills_left.load(Ordering::SeqCst),
+        };
+        loop {
+            let waited = self.until_none_left(work, ENDINGS_WAIT).await;
+            // A slow disk is no reason to give up, because the log's close would wait for it too.
+            if waited != Waited::Stalled || !self.is_disk_slow().await {
+                return waited;
+            }
+        }
+    }
+
+    /// Whether the sync of a partition that this node leads takes longer than [`SLOW_SYNC`].
+    async fn is_disk_slow(&self) -> bool {
+        for partition in self.core.led_partitions() {
+            let synced = self.core.env.timeout(SLOW_SYNC, partition.sync()).await;
+            if synced.is_err() {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Waits until `work` is zero, or has been the same for `stall`, or the deadline has passed.
+    async fn until_none_left(&self, work: impl Fn() -> usize, stall: Duration) -> Waited {
+        let env = &self.core.env;
+        let mut left = work();
+        let mut changed_at = env.now();
+        while left > 0 {
+            if self.stop.is_out_of_time(env.now()) {
+                return Waited::OutOfTime;
+            }
+            if env.now() >= changed_at + stall {
+                return Waited::Stalled;
+            }
+
+            env.sleep(CHECK_INTERVAL).await;
+            let before = std::mem::replace(&mut left, work());
+            if left != before {
+                changed_at = env.now();
+            }
+        }
+        Waited::Done
+    }
+}
