@@ -150,6 +150,10 @@ pub(crate) async fn run(writer: Arc<SessionWriter>, delivery: Arc<Deliverer>) {
 /// stops.
 pub(crate) async fn write_all(writer: &SessionWriter) {
     for entry in writer.sessions.all_online() {
+        if writer.sessions.stop.is_out_of_time(writer.core.env.now()) {
+            return;
+        }
+
         let epoch = entry.state.lock().epoch();
         let outbound = |state: &mut SessionState| {
             let is_needed = state.is_online() && state.is_persistent();
@@ -215,11 +219,11 @@ impl Checkpoints {
         let passed: Vec<_> = passed.map(|id| (id, self.highest[&id])).collect();
         let online = self.sessions.online.len();
         if dispatchers.is_some() || self.referrers.len() > online + online / 8 {
-            self.forget_departed();
+            self.forget_departed().await;
         }
         if dispatchers.is_some() {
             entries.extend(self.outdated().await);
-            entries.sort_unstable_by_key(|entry| entry.number);
+            entries.sort_by_cached_key(|entry| entry.number);
             entries.dedup_by_key(|entry| entry.number);
         }
         let failed = self.write_sessions(entries, may_refer).await;
@@ -262,8 +266,10 @@ impl Checkpoints {
 
     /// Stops tracking the sessions that are stored as offline, and so no longer refer to the node's
     /// progress record, and the sessions that can no longer be written.
-    fn forget_departed(&mut self) {
-        self.referrers.retain(|_, referrer| {
+    async fn forget_departed(&mut self) {
+        let mut departed = Vec::new();
+        for (examined, (number, referrer)) in self.referrers.iter().enumerate() {
+            pace(examined).await;
             let state = referrer.entry.state.lock();
             let is_stored = state.is_offline_stored();
             let is_unwritable = state.is_gone() || (state.needs_reload() && !state.is_online());
@@ -271,17 +277,35 @@ impl Checkpoints {
             if is_unwritable && !is_stored {
                 self.generations[place(referrer.index)] = self.core.env.random_u64();
             }
-            !is_unwritable && !is_stored
-        });
+            if is_unwritable || is_stored {
+                departed.push(*number);
+            }
+        }
+
+        for (removed, number) in departed.iter().enumerate() {
+            pace(removed).await;
+            self.referrers.remove(number);
+        }
     }
 
     /// Returns the sessions that need a checkpoint before the node's progress record may advance:
     /// sessions that have changed, and sessions that could start referring to that record.
     async fn outdated(&self) -> Vec<Arc<SessionEntry>> {
-        let online = self.sessions.online.iter();
-        let unlisted = online.filter(|entry| !self.referrers.contains_key(entry.key()));
-        let mut found: Vec<_> = unlisted.map(|entry| entry.value().clone()).collect();
-        found.retain(|entry| SessionSummary::of(&entry.state.lock(), 0).is_some());
+        let mut found = Vec::new();
+        for (examined, number) in self.online_numbers().into_iter().enumerate() {
+            pace(examined).await;
+            if self.referrers.contains_key(&number) {
+                continue;
+            }
+
+            let entry = self.sessions.online.get(&number).map(|entry| entry.clone());
+            if let Some(entry) = entry
+                && SessionSummary::of(&entry.state.lock(), 0).is_some()
+            {
+                found.push(entry);
+            }
+        }
+
         for (examined, referrer) in self.referrers.values().enumerate() {
             pace(examined).await;
             let generation = self.generations[place(referrer.index)];
@@ -293,6 +317,15 @@ impl Checkpoints {
             }
         }
         found
+    }
+
+    /// Returns the numbers of the online sessions in ascending order, in which the referrers are
+    /// quick to look up.
+    fn online_numbers(&self) -> Vec<u64> {
+        let online = self.sessions.online.iter();
+        let mut numbers: Vec<_> = online.map(|entry| *entry.key()).collect();
+        numbers.sort_unstable();
+        numbers
     }
 
     /// Writes a checkpoint of each session's positions, and returns the partitions of

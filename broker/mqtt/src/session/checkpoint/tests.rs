@@ -334,7 +334,7 @@ async fn the_record_of_a_session_that_was_deleted_here_is_not_moved() {
     rig.checkpoints
         .referrers
         .retain(|number, _| *number == entry.number);
-    rig.checkpoints.forget_departed();
+    rig.checkpoints.forget_departed().await;
     assert_ne!(rig.checkpoints.generations, before);
 }
 
