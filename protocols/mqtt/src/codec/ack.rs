@@ -128,6 +128,7 @@ impl Ack {
             out.put_u16(self.packet_id.get());
             return Ok(());
         }
+
         let properties = if self.properties.is_empty() {
             Properties::EMPTY
         } else {
@@ -138,6 +139,7 @@ impl Ack {
         if !properties.is_empty() {
             remaining += write::properties_len(peer.version, &properties);
         }
+
         write::header(out, peer, first, remaining)?;
         out.put_u16(self.packet_id.get());
         if with_reason {

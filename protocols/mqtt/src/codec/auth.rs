@@ -88,6 +88,7 @@ impl Auth {
                 "invalid reason code for AUTH from a client",
             ));
         }
+
         let properties = Properties::decode(&mut reader, Allowed::AUTH, &mut Budget::new(limits))?;
         reader.finish()?;
         let method =
@@ -96,6 +97,7 @@ impl Auth {
                 .ok_or(DecodeError::protocol(
                     "AUTH without an authentication method",
                 ))?;
+
         Ok(Auth {
             reason,
             method,

@@ -42,11 +42,13 @@ impl ServerPacket {
             let allowed = Allowed::PUBLISH_FROM_SERVER;
             return Publish::decode_with(frame, version, limits, allowed).map(Self::Publish);
         }
+
         if frame.first != kind.first_byte() {
             return Err(DecodeError::malformed(
                 "invalid reserved flags in the fixed header",
             ));
         }
+
         let body = frame.body;
         match kind {
             PacketType::ConnAck => decode_connack(body, version).map(Self::ConnAck),
@@ -112,6 +114,7 @@ fn decode_connack(body: Bytes, version: Version) -> Result<ConnAck, DecodeError>
     let reason = ReasonCode(reader.u8()?);
     let properties = block(&mut reader, version, Allowed::CONNACK)?;
     reader.finish()?;
+
     if flags > 1 {
         return Err(DecodeError::malformed("reserved flags of CONNACK are set"));
     }
@@ -125,6 +128,7 @@ fn decode_connack(body: Bytes, version: Version) -> Result<ConnAck, DecodeError>
             "CONNACK has an invalid reason code, or rejects with a session present",
         ));
     }
+
     Ok(ConnAck {
         session_present: flags == 1,
         reason,
@@ -175,6 +179,7 @@ pub fn encode_connect(connect: &Connect, out: &mut BytesMut) -> Result<(), Encod
     let mut body = BytesMut::new();
     write::binary(&mut body, version.protocol_name().as_bytes());
     body.put_u8(version.level() | if connect.is_bridge { BRIDGE } else { 0 });
+
     let mut flags = u8::from(connect.clean_start) << 1;
     if let Some(will) = &connect.will {
         flags |= 0x04 | (will.qos.bits() << 3) | (u8::from(will.retain) << 5);
@@ -183,6 +188,7 @@ pub fn encode_connect(connect: &Connect, out: &mut BytesMut) -> Result<(), Encod
     flags |= u8::from(connect.username.is_some()) << 7;
     body.put_u8(flags);
     body.put_u16(connect.keep_alive_secs);
+
     write::properties(&mut body, version, &connect.properties);
     write::text(&mut body, &connect.client_id);
     if let Some(will) = &connect.will {
@@ -196,6 +202,7 @@ pub fn encode_connect(connect: &Connect, out: &mut BytesMut) -> Result<(), Encod
     if let Some(password) = &connect.password {
         write::binary(&mut body, password);
     }
+
     encode_body(PacketType::Connect.first_byte(), &body, out)
 }
 

@@ -104,9 +104,11 @@ impl Connect {
             ReasonCode::UNSUPPORTED_PROTOCOL_VERSION,
             "unsupported protocol name or level",
         ))?;
+
         let flags = reader.u8()?;
         let will_qos = check_flags(flags, version)?;
         let keep_alive_secs = reader.u16()?;
+
         let mut budget = Budget::new(limits);
         let properties = if version.is_v5() {
             Properties::decode(&mut reader, Allowed::CONNECT, &mut budget)?
@@ -120,9 +122,11 @@ impl Connect {
                 "authentication data without an authentication method",
             ));
         }
+
         let client_id = reader.text()?;
         let clean_start = flags & CLEAN_START != 0;
         check_client_id(&client_id, clean_start, version)?;
+
         let will = if flags & WILL != 0 {
             let properties = if version.is_v5() {
                 Properties::decode(&mut reader, Allowed::WILL, &mut budget)?
@@ -146,6 +150,7 @@ impl Connect {
         } else {
             None
         };
+
         let username = if is_present(flags, USER_NAME, &reader, version) {
             Some(user_name(reader.text()?)?)
         } else {
@@ -157,6 +162,7 @@ impl Connect {
             None
         };
         reader.finish()?;
+
         Ok(Connect {
             version,
             is_bridge: level & BRIDGE != 0 && !version.is_v5(),

@@ -82,6 +82,7 @@ impl Disconnect {
         if !peer.version.is_v5() {
             return Err(EncodeError::NotInVersion);
         }
+
         let properties = if self.properties.is_empty() {
             Properties::EMPTY
         } else {
@@ -93,6 +94,7 @@ impl Disconnect {
         if explained {
             remaining += write::properties_len(peer.version, &properties);
         }
+
         write::header(out, peer, PacketType::Disconnect.first_byte(), remaining)?;
         if with_reason {
             out.put_u8(self.reason.0);

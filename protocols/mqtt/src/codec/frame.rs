@@ -56,6 +56,7 @@ pub fn check(buffer: &[u8], packet_bytes_max: u32) -> Result<Check, DecodeError>
     if first >> 4 == 0 {
         return Err(DecodeError::malformed("packet type 0 is reserved"));
     }
+
     let Some((remaining, length_bytes)) = varint::read(rest)? else {
         return Ok(Check::NeedMore {
             buffer_bytes: buffer.len() + 1,
@@ -63,6 +64,7 @@ pub fn check(buffer: &[u8], packet_bytes_max: u32) -> Result<Check, DecodeError>
     };
     let header_bytes = 1 + length_bytes;
     let frame_bytes = header_bytes + remaining as usize;
+
     if frame_bytes > packet_bytes_max as usize {
         return Err(DecodeError::new(
             ReasonCode::PACKET_TOO_LARGE,
@@ -74,6 +76,7 @@ pub fn check(buffer: &[u8], packet_bytes_max: u32) -> Result<Check, DecodeError>
             buffer_bytes: frame_bytes,
         });
     }
+
     Ok(Check::Ready {
         header_bytes,
         frame_bytes,

@@ -118,6 +118,7 @@ impl Packet {
         if kind == PacketType::Publish {
             return Publish::decode(frame, version, limits).map(Packet::Publish);
         }
+
         check_flags(&frame, kind, version)?;
         let body = frame.body;
         match kind {

@@ -57,6 +57,7 @@ impl Publish {
         if dup && qos == QoS::AtMostOnce {
             return Err(DecodeError::malformed("DUP flag is set with QoS 0"));
         }
+
         let mut reader = Reader::new(frame.body);
         let topic = reader.text()?;
         let packet_id = if qos == QoS::AtMostOnce {
@@ -69,6 +70,7 @@ impl Publish {
         } else {
             Properties::EMPTY
         };
+
         let topic = if topic.is_empty() && version.is_v5() {
             if !properties.has(PropertyId::TopicAlias) {
                 return Err(DecodeError::protocol(
@@ -79,6 +81,7 @@ impl Publish {
         } else {
             Some(limits.topic_name(topic)?)
         };
+
         let payload = reader.take_rest();
         Ok(Publish {
             dup,
@@ -216,6 +219,7 @@ impl PublishOut<'_> {
         if !peer.version.is_v5() {
             return;
         }
+
         varint::write(
             out,
             u32::try_from(self.property_bytes()).unwrap_or(varint::VALUE_MAX),

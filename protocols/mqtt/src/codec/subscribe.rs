@@ -76,11 +76,13 @@ impl SubscribeOptions {
                 ..Self::default()
             });
         }
+
         if bits & 0b1100_0000 != 0 {
             return Err(DecodeError::malformed(
                 "reserved subscription option bits are set",
             ));
         }
+
         let qos = QoS::from_bits(bits & 0b11).ok_or(DecodeError::protocol(
             "invalid maximum QoS 3 in subscription options",
         ))?;
@@ -94,6 +96,7 @@ impl SubscribeOptions {
                 ));
             }
         };
+
         Ok(Self {
             qos,
             no_local: bits & 0b100 != 0,
@@ -120,6 +123,7 @@ impl Subscribe {
         } else {
             Properties::EMPTY
         };
+
         let mut subscriptions = Vec::new();
         while !reader.is_empty() {
             let filter = limits.topic_filter(reader.text()?)?;
@@ -134,6 +138,7 @@ impl Subscribe {
         if subscriptions.is_empty() {
             return Err(DecodeError::protocol("SUBSCRIBE without a topic filter"));
         }
+
         Ok(Subscribe {
             packet_id,
             properties,

@@ -199,6 +199,7 @@ fn check_filter(bytes: &[u8]) -> Result<(), TopicError> {
     if bytes.starts_with(b"$replay/") {
         return Ok(());
     }
+
     let filter = match split_share(bytes) {
         Some(shared) => {
             let at = shared
@@ -218,6 +219,7 @@ fn check_filter(bytes: &[u8]) -> Result<(), TopicError> {
     if filter.is_empty() {
         return Err(TopicError::Empty);
     }
+
     let mut levels = filter.split(|&byte| byte == b'/').peekable();
     while let Some(level) = levels.next() {
         let legal = match level {

@@ -157,6 +157,7 @@ impl Inbound {
             effects.push(Effect::Publish(to_inbound_publish(topic, publish, None)));
             return Ok(());
         };
+
         let open = (publish.qos == QoS::ExactlyOnce)
             .then(|| self.exchanges.get(&id))
             .flatten();
@@ -164,6 +165,7 @@ impl Inbound {
         if open.is_some() && !is_resumed {
             return self.publish_again(id, effects);
         }
+
         self.take_quota()?;
         let kind = if publish.qos == QoS::ExactlyOnce {
             if !is_resumed && self.exchanges.len() >= self.awaiting_rel_max {
@@ -183,18 +185,21 @@ impl Inbound {
         } else {
             PendingAckKind::AtLeastOnce
         };
+
         let receipt = Receipt(self.first_receipt + self.waiting.len() as u64);
         self.waiting.push_back(PendingAck {
             kind,
             id,
             outcome: None,
         });
+
         if options.payload_format_checked && !publish.is_payload_format_kept() {
             let invalid = to_inbound_publish(topic, publish, Some(receipt));
             effects.push(Effect::InvalidPayload(invalid));
             let rejection = Err(ReasonCode::PAYLOAD_FORMAT_INVALID);
             return self.published(options, receipt, rejection, effects);
         }
+
         effects.push(Effect::Publish(to_inbound_publish(
             topic,
             publish,
@@ -233,6 +238,7 @@ impl Inbound {
         if !counted {
             self.take_quota()?;
         }
+
         let Some(exchange) = self.exchanges.get_mut(&id) else {
             return Ok(());
         };
@@ -277,6 +283,7 @@ impl Inbound {
                 "topic alias exceeds the Topic Alias Maximum",
             ));
         }
+
         let at = usize::from(alias.get() - 1);
         if let Some(topic) = &publish.topic {
             if self.aliases.len() <= at {
@@ -290,6 +297,7 @@ impl Inbound {
             }
             return Ok(topic.clone());
         }
+
         self.aliases
             .get(at)
             .cloned()

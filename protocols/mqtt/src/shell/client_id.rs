@@ -55,6 +55,7 @@ impl ClientIdPattern {
             separators.extend(after.chars().next().filter(|_| after.contains('*')));
         }
         separators.retain(|&separator| separator != '*');
+
         Self {
             parts: pattern.split('*').map(str::to_owned).collect(),
             separators,
@@ -74,6 +75,7 @@ impl ClientIdPattern {
         let [first, middle @ .., last] = parts.as_slice() else {
             return parts.first().is_some_and(|only| only == client_id);
         };
+
         let rest = client_id.strip_prefix(first.as_str());
         let rest = rest.and_then(|rest| rest.strip_suffix(last.as_str()));
         let found = middle

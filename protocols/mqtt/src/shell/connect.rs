@@ -480,6 +480,7 @@ fn begin(
 ) -> Opened {
     let context = handshake.context;
     let peer = connect.peer();
+
     let mut output = Output::new(transport);
     // If no CONNACK is small enough for the client, the output stays empty, and the loop ends at
     // once.
@@ -496,6 +497,7 @@ fn begin(
         }
     }
     context.metrics.sent(PacketType::ConnAck);
+
     let OpenedSession {
         connected, granted, ..
     } = entered;
@@ -505,6 +507,7 @@ fn begin(
     {
         tcp.keep_alive();
     }
+
     Opened {
         peer,
         session: connected.session,
@@ -541,6 +544,7 @@ fn connack_properties(
     if connect.version != Version::V5 {
         return Properties::EMPTY;
     }
+
     let mqtt = &context.config.mqtt;
     let connected = &entered.connected;
     let granted = &entered.granted;
@@ -554,6 +558,7 @@ fn connack_properties(
     block.u16(PropertyId::ReceiveMaximum, granted.receive_maximum);
     block.u32(PropertyId::MaximumPacketSize, context.packet_bytes_max);
     block.u16(PropertyId::TopicAliasMaximum, mqtt.topic_alias_maximum);
+
     // The client may send this id again, and an override then applies to it again.
     let assigned = entered.assigned_part.as_ref();
     if connect.client_id.is_empty()
@@ -570,11 +575,13 @@ fn connack_properties(
         // The data comes from a property, so it fits.
         let _ = block.binary(PropertyId::AuthenticationData, &data);
     }
+
     if explicit {
         block.byte(PropertyId::RetainAvailable, 1);
         block.byte(PropertyId::WildcardSubscriptionAvailable, 1);
         block.byte(PropertyId::SubscriptionIdentifierAvailable, 1);
         block.byte(PropertyId::SharedSubscriptionAvailable, 1);
     }
+
     block.finish()
 }

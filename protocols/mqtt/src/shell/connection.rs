@@ -141,10 +141,12 @@ impl<'s> Shell<'s> {
                 ConfiguredRejection::AckAndDrop => V3Rejection::AckAndDrop,
             },
         };
+
         let mut effects = Vec::new();
         let unreleased_ids = start.inbound_qos2.into_iter().filter_map(PacketId::new);
         let resumed = start.outbound.into_iter().filter_map(resume);
         let machine = Machine::new(options, unreleased_ids, resumed, &mut effects);
+
         let stall = std::time::Duration::from_millis(mqtt.write_stall_ms);
         let now = context.env.now();
         let memory = context.env.memory();
@@ -176,6 +178,7 @@ impl<'s> Shell<'s> {
             throttle: Throttle::new(start.meter, now),
             guard: start.guard,
         };
+
         shell.carry_out();
         shell
     }
@@ -196,6 +199,7 @@ impl<'s> Shell<'s> {
                     None => pending().await,
                 }
             });
+
             poll_fn(|task| {
                 self.deadlines.now = self.context.env.now();
                 if self.effects.capacity() == 0 {
@@ -209,6 +213,7 @@ impl<'s> Shell<'s> {
                         self.begin_takeover();
                     }
                 });
+
                 self.poll_login(task);
                 match self.passes(task, wanted, next.as_mut()) {
                     Poll::Pending => {
@@ -279,6 +284,7 @@ impl<'s> Shell<'s> {
             if !self.inbound.is_idle() {
                 self.poll_answers(task);
             }
+
             let mut is_over = false;
             if self.end.is_none()
                 && let Poll::Ready(event) = next.as_mut().poll(task)
@@ -286,11 +292,13 @@ impl<'s> Shell<'s> {
                 self.event(event);
                 is_over = true;
             }
+
             let mut has_work = !self.outbound.is_idle() && self.poll_outbound(task);
             has_work |= !self.output.is_idle() && self.poll_output(task);
             has_work |= self.poll_stream(task);
             has_work |= self.throttle.has_pauses() && self.throttle.poll(&self.context.env, task);
             has_work = has_work || self.can_take_input();
+
             is_over = is_over || is_outdated(wanted, self.wanted());
             if is_over || !has_work {
                 self.poll_deadlines(task);
@@ -315,6 +323,7 @@ impl<'s> Shell<'s> {
             self.effects.shrink_to(SPARE_EFFECTS_MAX);
             SPARE_EFFECTS.set(std::mem::take(&mut self.effects));
         }
+
         self.unacked.check(self.context, self.session.client_id());
         self.inbound.free_idle_buffers();
         self.outbound.free_idle_buffers();
@@ -358,6 +367,7 @@ impl<'s> Shell<'s> {
         let Some(reauthentication) = guard.and_then(Guard::reauthentication) else {
             return;
         };
+
         match reauthentication.poll_answer(task) {
             Poll::Ready(Ok(auth)) => {
                 let encoded = auth.encode(&self.peer, self.output.tail());
@@ -381,6 +391,7 @@ impl<'s> Shell<'s> {
             progress = true;
             self.ticket(&ticket, result);
         }
+
         while let Some((id, result)) = self.inbound.poll_release(task) {
             progress = true;
             match result {
@@ -388,6 +399,7 @@ impl<'s> Shell<'s> {
                 Err(error) => self.failed(&error),
             }
         }
+
         if progress {
             self.deadlines.awaiting(None);
         }
@@ -400,6 +412,7 @@ impl<'s> Shell<'s> {
         if self.end.is_some() {
             return false;
         }
+
         while let Some(result) = self.outbound.poll_round(task, self.session) {
             match result {
                 Ok(round) => {
@@ -417,6 +430,7 @@ impl<'s> Shell<'s> {
             }
             self.carry_out();
         }
+
         let mut progress = false;
         let mut bytes = Tally::new(Rate::ConsumedBytes);
         let now = self.deadlines.now;
@@ -431,6 +445,7 @@ impl<'s> Shell<'s> {
             self.throttle.count(&mut bytes, written, now);
         }
         self.throttle.settle(&mut bytes, now);
+
         if progress
             && !self.deadlines.is_probing()
             && let Some(tcp) = self.stream.tcp()
@@ -477,6 +492,7 @@ impl<'s> Shell<'s> {
         if self.deadlines.is_draining() && self.inbound.is_idle() && self.outbound.is_settled() {
             self.end(End::Shutdown);
         }
+
         let is_reading = self.takes_input()
             && !self.budget.is_paused()
             && !self.input.has_frame(self.context.packet_bytes_max);
@@ -486,11 +502,13 @@ impl<'s> Shell<'s> {
             // The client may be blocked in sending, and so unable to read.
             self.deadlines.restart_stall();
         }
+
         let holds_much = is_reading && self.budget.holds_much(&self.input);
         self.deadlines.expect_more(holds_much);
         if let Some(quota) = self.throttle.take_report(self.deadlines.now) {
             self.session.note_throttled(quota);
         }
+
         let limit = self.context.answer_limit;
         self.deadlines
             .awaiting(limit.filter(|_| !self.inbound.is_idle()));
@@ -563,6 +581,7 @@ impl<'s> Shell<'s> {
                         return;
                     }
                 }
+
                 self.carry_out();
             }
             SessionEvent::TakenOver => self.end(End::TakenOver),

@@ -57,12 +57,14 @@ pub(crate) fn write(
     if has_control_character(message.topic.as_bytes()) {
         return Err(Unsent::ControlCharacter);
     }
+
     let mut topic = message.topic.as_str();
     let mut own_properties = None;
     if let Some(mount_point) = mount_point {
         topic = mount_point.strip(topic).ok_or(Unsent::MountPoint)?;
         own_properties = mount::own_properties(mount_point, message);
     }
+
     let encode = || convert::properties_down(&message.properties).raw().clone();
     let publish = PublishOut {
         dup: send.dup,
@@ -80,6 +82,7 @@ pub(crate) fn write(
         },
         payload: &message.payload,
     };
+
     if !aliases.is_some_and(|aliases| aliases.encode_head(&publish, peer, output.tail())) {
         let encoded = publish.encode_head(peer, output.tail());
         encoded.map_err(|_: EncodeError| Unsent::TooLarge)?;

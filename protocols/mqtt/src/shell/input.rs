@@ -48,6 +48,7 @@ impl Input {
         let scratch = scratch.get_mut(..bytes_max.min(READ_BYTES_MAX));
         let mut read = ReadBuf::uninit(scratch.unwrap_or_default());
         ready!(Pin::new(stream).poll_read(task, &mut read))?;
+
         let count = read.filled().len();
         if self.capacity() - self.len() < count {
             self.reallocate(count.max(self.growth()));
@@ -170,6 +171,7 @@ impl Input {
             }
             at = end;
         }
+
         if at > self.scanned {
             let rest = self.buffer.len() - at;
             self.buffer.copy_within(at.., self.scanned);

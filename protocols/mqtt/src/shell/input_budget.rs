@@ -143,6 +143,7 @@ impl InputBudget {
     ) -> Option<usize> {
         self.charge(input.capacity(), publishes);
         self.update_limit();
+
         if input.capacity() > input.len() {
             return Some(input.capacity() - input.len());
         }
@@ -154,12 +155,14 @@ impl InputBudget {
                 _ => input.missing(),
             });
         }
+
         let used = buffer_charge(input.capacity()) + publishes;
         let spare = self.limit.saturating_sub(used);
         if spare >= 2 * input.growth() + LIGHT_BYTES {
             // Half of the spare memory is left for the overhead of the publishes.
             return Some(spare / 4);
         }
+
         let is_publishing = input.next_type() == Some(PacketType::Publish);
         let must_queue = self.is_heavy && is_publishing && !is_urgent;
         (input.len() < OWN_BYTES && !must_queue).then(|| OWN_BYTES - input.len())

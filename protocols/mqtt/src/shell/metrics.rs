@@ -78,6 +78,7 @@ impl Metrics {
         let sent = metric!(registry, IntCounterVec "mainstem_mqtt_packets_sent_total" ["type"],
             "Packets queued for sending to MQTT clients."
         )?;
+
         let disconnects = metric!(registry,
             IntCounterVec "mainstem_mqtt_disconnects_total" ["reason"],
             "MQTT connections closed or rejected, by reason."
@@ -86,11 +87,13 @@ impl Metrics {
         for reason in ["connection_lost", "keep_alive", "taken_over"] {
             disconnects.with_label_values(&[reason]);
         }
+
         let publish_seconds = metric!(registry,
             HistogramVec "mainstem_mqtt_publish_seconds" ["qos"],
             "Latency from decoding a PUBLISH until it can be acknowledged, in seconds.",
             buckets = PUBLISH_SECONDS
         )?;
+
         let rejected = metric!(registry,
             IntCounterVec "mainstem_mqtt_rejected_total" ["type", "reason"],
             "MQTT publishes and subscriptions rejected, by packet type and reason."
@@ -98,6 +101,7 @@ impl Metrics {
         for rejection in Rejection::ALL {
             rejected.with_label_values(&["publish", rejection.label()]);
         }
+
         Ok(Self {
             connections: metric!(registry, IntGaugeVec "mainstem_mqtt_connections" ["version"],
                 "Connected MQTT clients."

@@ -199,6 +199,7 @@ impl MqttProtocol {
                 "mqtt.max.packet.size exceeds the largest packet that can be stored"
             );
         }
+
         let wire = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
         let context = Context {
             metrics: Metrics::register(&deps.registry)?,
@@ -223,6 +224,7 @@ impl MqttProtocol {
             config: deps.config,
             broker: deps.broker,
         };
+
         let context = Arc::new(context);
         sys::start(&context, deps.net);
         Ok(Self { context })
@@ -298,6 +300,7 @@ async fn serve(
 ) {
     let id = connection.id;
     let drain = connection.drain.clone();
+
     // The opening and closing futures are boxed, so that an idle connection keeps only the memory
     // of the loop.
     let opening = Box::pin(connect::open(&context, connection, transport, &rules));
@@ -309,6 +312,7 @@ async fn serve(
     else {
         return;
     };
+
     tracing::debug!(connection = id, peer = %start.address, "mqtt client connected");
     let live = context.metrics.live(peer.version);
     let mut remains = {
@@ -320,6 +324,7 @@ async fn serve(
         shell.settle();
         Box::new(shell.into_ended())
     };
+
     remains.explain_drain(&context, &session);
     remains.log(session.client_id(), id);
     Box::pin(end::finish(&context, session, remains, transport, &rules)).await;

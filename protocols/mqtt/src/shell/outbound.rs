@@ -241,6 +241,7 @@ async fn report_round(
         let ids = received.iter().map(|id| id.get()).collect();
         session.received(ids).await?;
     }
+
     let mut sent = Vec::with_capacity(messages.len());
     sent.extend(to_announce(&messages).map(|(id, delivery)| (id, delivery.clone())));
     let mut withdrawn = Vec::new();
@@ -254,6 +255,7 @@ async fn report_round(
             });
         }
     }
+
     Ok(Round {
         received,
         withdrawn,

@@ -152,6 +152,7 @@ impl SysTree {
         let elapsed = sample.uptime.saturating_sub(self.uptime);
         self.uptime = sample.uptime;
         self.clients_max = self.clients_max.max(sample.clients());
+
         let mut set = |name: &str, payload: String| {
             let topic = format!("$SYS/broker/{name}");
             if self.published.get(&topic) != Some(&payload) {
@@ -159,6 +160,7 @@ impl SysTree {
                 self.published.insert(topic, payload);
             }
         };
+
         let version = concat!("mainstem version ", env!("CARGO_PKG_VERSION"));
         set("version", version.to_owned());
         set("uptime", format!("{} seconds", sample.uptime.as_secs()));
@@ -166,6 +168,7 @@ impl SysTree {
         for (name, count) in sample.counts() {
             set(name, count.to_string());
         }
+
         for ((name, total), load) in sample.loads().into_iter().zip(&mut self.loads) {
             load.update(total, elapsed);
             for ((period, _), average) in LOAD_PERIODS.iter().zip(load.averages) {

@@ -49,6 +49,7 @@ impl Unacked {
     /// Reports the failures that are known by now.
     pub(crate) fn check(&mut self, context: &Context, client_id: &str) {
         let Some(tickets) = &mut self.0 else { return };
+
         let mut task = TaskContext::from_waker(Waker::noop());
         let mut is_done = |ticket: &mut PublishTicket| {
             let count = ticket.reported_count();
@@ -60,6 +61,7 @@ impl Unacked {
             report(context, client_id, count, result);
             true
         };
+
         while tickets.queue.front_mut().is_some_and(&mut is_done) {
             tickets.queue.pop_front();
         }
@@ -67,6 +69,7 @@ impl Unacked {
             tickets.queue.retain_mut(|ticket| !is_done(ticket));
             tickets.sweep_at = SWEEP_AT_MIN.max(2 * tickets.queue.len());
         }
+
         if tickets.queue.is_empty() {
             self.0 = None;
         }

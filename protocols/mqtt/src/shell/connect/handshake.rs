@@ -69,6 +69,7 @@ impl Handshake<'_> {
             }
         };
         self.context.metrics.received(frame.first);
+
         let body = frame.body.clone();
         let decoded = Packet::decode_first(frame, &self.context.limits);
         if let Ok(connect) = &decoded {
@@ -76,6 +77,7 @@ impl Handshake<'_> {
             self.tap()
                 .record(EventKind::Received, || connect.describe());
         }
+
         decoded.map_err(|error| match answer_version(&body) {
             Some(version) => {
                 let client_id = claimed_client_id(&body).unwrap_or_default();

@@ -104,6 +104,7 @@ impl Attempt<'_> {
                 rejected = handshake.abandoned() => return Err(rejected),
             },
         };
+
         login.apply(&mut self.caller);
         if let Some(client_id) = &login.client_id {
             self.caller.client_id = client_id.clone();
@@ -112,6 +113,7 @@ impl Attempt<'_> {
         if enhanced.is_some() && !self.certificate_user.is_none_or(is_subject) {
             return Err(self.reject("certificate_mismatch", NOT_THE_SUBJECT).await);
         }
+
         let mut has_random_id = self.connect.client_id.is_empty();
         let mut assigned_part = None;
         if let Some(id_override) = &self.rules.client_id_override {
@@ -123,6 +125,7 @@ impl Attempt<'_> {
             Some(client_id) => self.caller.client_id = client_id,
             None => return Err(self.reject("client_id", AGAINST_PATTERN).await),
         }
+
         let admission = self.security.admission();
         let admitted = match admission.admit_with(&self.caller, &login, self.certificate_names) {
             Ok(admitted) => admitted,
@@ -132,6 +135,7 @@ impl Attempt<'_> {
                 return Err(self.failed(error));
             }
         };
+
         let mut guard = Box::new(Guard::new(admitted, login.expires_at_ms));
         let auth_success = enhanced.map(|enhanced| {
             let Enhanced {
@@ -140,6 +144,7 @@ impl Attempt<'_> {
             guard.allow_reauthentication(self.security, &self.caller, mechanism, flow);
             enhanced.success
         });
+
         Ok(Identity {
             caller: self.caller,
             has_random_id,
@@ -160,6 +165,7 @@ impl Attempt<'_> {
         let security = &context.config.security;
         let asks_service = security.http_nameless && security.http_url.is_some();
         let is_checked = name.is_some() || !password.is_empty() || asks_service;
+
         let login = if let Some(subject) = self.certificate_user {
             authenticator.certificate(&self.caller, subject).await
         } else if is_checked && !self.is_ignored(context, name) {

@@ -112,22 +112,26 @@ impl Rejected {
         let context = handshake.context;
         let mut stream = handshake.stream;
         drop((handshake.input, handshake.lease));
+
         let tap = Tap::new(context, &handshake.client_id, handshake.address);
         let (peer, error) = match self {
             Self::Ended(label) => return tap.closed(label, None),
             Self::Silently(label, cause) => return tap.closed(label, Some(&cause)),
             Self::With { peer, error, .. } => (peer, error),
         };
+
         let mut connack = ConnAck::rejection(error.reason);
         let elsewhere =
             crate::shell::end::reference(context, transport, rules, Some(error.reason), None);
         connack.properties = explanation(error.what, elsewhere.as_deref());
+
         let mut output = Output::default();
         let is_answered = connack.encode(&peer, output.tail()).is_ok();
         if is_answered {
             context.metrics.sent(PacketType::ConnAck);
             tap.sent(&connack);
         }
+
         tap.closed(protocol_label(error.reason), Some(error.what));
         if is_answered && write_out(context, &mut *stream, &mut output).await {
             close(context, stream).await;

@@ -37,6 +37,7 @@ impl Shell<'_> {
         let is_appended = ticket.is_appended();
         let mut ticket = Some(ticket);
         let mut now = None;
+
         for _ in 0..count {
             let Some((publish, began)) = self.inbound.pop_publish() else {
                 break;
@@ -54,6 +55,7 @@ impl Shell<'_> {
                 status: ticket.take().map_or(Status::Following, Status::Pending),
             });
         }
+
         if let Some(ticket) = ticket {
             self.unacked.check(self.context, self.session.client_id());
             self.unacked.push(ticket);

@@ -81,11 +81,13 @@ impl Shell<'_> {
         self.budget.update_limit();
         let buffered = self.input.len();
         let unanswered = self.inbound.bytes();
+
         loop {
             if let Some(stepped) = self.inbound.poll_step(task) {
                 progress = true;
                 self.stepped(stepped);
             }
+
             let env = &self.context.env;
             if self.end.is_none() && self.inbound.can_start_burst() {
                 if let Some(ticket) = self.inbound.start_burst(self.session, env) {
@@ -94,17 +96,20 @@ impl Shell<'_> {
                 }
                 continue;
             }
+
             if self.inbound.is_open()
                 && let Some(end) = self.end_after_burst.take()
             {
                 self.end(*end);
             }
+
             if !self.takes_input() || !self.decode(&mut tallies) {
                 break;
             }
             progress = true;
             self.decode_followers(&mut tallies);
         }
+
         for tally in &mut tallies {
             self.throttle.settle(tally, self.deadlines.now);
         }
@@ -153,10 +158,12 @@ impl Shell<'_> {
             Ok(packet) => packet,
             Err(error) => return self.end(End::Protocol(error)),
         };
+
         self.tap().record(EventKind::Received, || {
             let aliased = self.machine.aliased_topic(&packet);
             trace::of_client(&packet, aliased, self.session.mount_point())
         });
+
         if let Packet::Auth(auth) = &packet
             && let Some(guard) = &mut self.guard
             && let Some(reauthentication) = guard.reauthentication()
@@ -166,6 +173,7 @@ impl Shell<'_> {
             }
             return;
         }
+
         self.machine.packet(packet, &mut self.effects);
         self.carry_out();
     }
@@ -182,6 +190,7 @@ impl Shell<'_> {
         if !self.takes_input() || self.input.has_frame(self.context.packet_bytes_max) {
             return false;
         }
+
         let publishes = self.inbound.charge();
         // The new connection waits only briefly for this one's last packets.
         let is_urgent = self.takeover != Takeover::None;
@@ -191,6 +200,7 @@ impl Shell<'_> {
         let Poll::Ready(size) = size else {
             return false;
         };
+
         match self.poll_fill(task, size) {
             Poll::Pending if self.deadlines.has_write_failed() && !self.may_have_unread() => {
                 self.end(End::Lost);

@@ -119,6 +119,7 @@ impl Decoder {
                 from += self.decode_header(rest)?;
                 continue;
             }
+
             let count = usize::try_from(self.left).unwrap_or(usize::MAX);
             let count = count.min(bytes.len() - from);
             let part = bytes.get_mut(from..from + count).unwrap_or_default();
@@ -126,12 +127,14 @@ impl Decoder {
                 *byte ^= self.mask[self.mask_at & 3];
                 self.mask_at += 1;
             }
+
             if self.opcode < CLOSE {
                 bytes.copy_within(from..from + count, to);
                 to += count;
             } else {
                 self.control.extend_from_slice(part);
             }
+
             from += count;
             self.left -= count as u64;
             if self.left == 0 {
@@ -205,10 +208,12 @@ impl Decoder {
         if length > self.frame_bytes_max.max(CONTROL_BYTES_MAX) {
             return Err(FrameError::TooLarge);
         }
+
         let mask_at = self.header_bytes - 4;
         for (to, from) in self.mask.iter_mut().zip(self.header.iter().skip(mask_at)) {
             *to = *from;
         }
+
         self.mask_at = 0;
         self.header_bytes = 0;
         self.opcode = first & 0x0F;
@@ -216,6 +221,7 @@ impl Decoder {
         if self.opcode < CLOSE {
             self.in_message = first & FIN == 0;
         }
+
         if length == 0 {
             self.end_frame();
         }

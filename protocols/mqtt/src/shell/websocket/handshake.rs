@@ -81,10 +81,12 @@ async fn read_request(
         if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         if bytes.len() + count > OWN_BYTES && lease.bytes() == 0 {
             lease.merge(share.take(REQUEST_BYTES_MAX).await);
         }
         bytes.extend_from_slice(scratch.get(..count).unwrap_or_default());
+
         match Request::try_parse(&bytes) {
             Ok(Some((request_bytes, request))) => {
                 let ahead = bytes.split_off(request_bytes);
