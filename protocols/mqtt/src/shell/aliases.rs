@@ -68,7 +68,10 @@ impl Aliases {
 
     fn next(&self, topic: &str) -> Option<NonZeroU16> {
         let alias = u16::try_from(self.by_topic.len() + 1).ok()?;
-        let fits = alias <= self.max && self.topic_bytes + topic.len() <= TOPIC_BYTES_MAX;
-        NonZeroU16::new(alias).filter(|_| fits)
+        if alias > self.max || self.topic_bytes + topic.len() > TOPIC_BYTES_MAX {
+            return None;
+        }
+
+        NonZeroU16::new(alias)
     }
 }

@@ -51,8 +51,12 @@ impl ClientIdPattern {
         for (at, _) in pattern.match_indices(USER) {
             let before = &pattern[..at];
             let after = &pattern[at + USER.len()..];
-            separators.extend(before.chars().next_back().filter(|_| before.contains('*')));
-            separators.extend(after.chars().next().filter(|_| after.contains('*')));
+            if before.contains('*') {
+                separators.extend(before.chars().next_back());
+            }
+            if after.contains('*') {
+                separators.extend(after.chars().next());
+            }
         }
         separators.retain(|&separator| separator != '*');
 
@@ -76,8 +80,9 @@ impl ClientIdPattern {
             return parts.first().is_some_and(|only| only == client_id);
         };
 
-        let rest = client_id.strip_prefix(first.as_str());
-        let rest = rest.and_then(|rest| rest.strip_suffix(last.as_str()));
+        let rest = client_id
+            .strip_prefix(first.as_str())
+            .and_then(|rest| rest.strip_suffix(last.as_str()));
         let found = middle
             .iter()
             .fold(rest, |rest, part| Some(rest?.split_once(part.as_str())?.1));

@@ -363,8 +363,11 @@ impl<'s> Shell<'s> {
     }
 
     fn poll_reauthentication(&mut self, task: &mut TaskContext<'_>) {
-        let guard = self.guard.as_deref_mut().filter(|_| self.end.is_none());
-        let Some(reauthentication) = guard.and_then(Guard::reauthentication) else {
+        if self.end.is_some() {
+            return;
+        }
+        let Some(reauthentication) = self.guard.as_deref_mut().and_then(Guard::reauthentication)
+        else {
             return;
         };
 
@@ -509,9 +512,12 @@ impl<'s> Shell<'s> {
             self.session.note_throttled(quota);
         }
 
-        let limit = self.context.answer_limit;
-        self.deadlines
-            .awaiting(limit.filter(|_| !self.inbound.is_idle()));
+        let answer_limit = match self.context.answer_limit {
+            Some(limit) if !self.inbound.is_idle() => Some(limit),
+            _ => None,
+        };
+        self.deadlines.awaiting(answer_limit);
+
         while self.end.is_none()
             && let Some(passed) = self.deadlines.poll(&self.context.env, task)
         {

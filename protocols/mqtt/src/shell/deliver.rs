@@ -50,7 +50,9 @@ pub(crate) fn write(
     output: &mut Output,
 ) -> Result<(), Unsent> {
     let message = &*send.delivery.message;
-    let expiry_secs = (message.deadline_ms).and_then(|_| message.seconds_left(&env.timeline()));
+    let expiry_secs = message
+        .deadline_ms
+        .and_then(|_| message.seconds_left(&env.timeline()));
     if expiry_secs == Some(0) && !send.resumed {
         return Err(Unsent::Expired);
     }

@@ -45,8 +45,8 @@ impl Input {
         bytes_max: usize,
     ) -> Poll<io::Result<usize>> {
         let mut scratch = [MaybeUninit::uninit(); READ_BYTES_MAX];
-        let scratch = scratch.get_mut(..bytes_max.min(READ_BYTES_MAX));
-        let mut read = ReadBuf::uninit(scratch.unwrap_or_default());
+        let window = scratch.get_mut(..bytes_max.min(READ_BYTES_MAX));
+        let mut read = ReadBuf::uninit(window.unwrap_or_default());
         ready!(Pin::new(stream).poll_read(task, &mut read))?;
 
         let count = read.filled().len();

@@ -82,8 +82,10 @@ impl<'s> Outbound<'s> {
 
     /// The memory that the waiting messages take, without the payloads that are charged already.
     pub(crate) fn charge(&self) -> usize {
-        let queues = self.0.as_ref().filter(|_| !self.has_no_messages());
-        queues.map_or(0, |queues| queues.message_bytes)
+        match &self.0 {
+            Some(queues) if !self.has_no_messages() => queues.message_bytes,
+            _ => 0,
+        }
     }
 
     pub(crate) fn received(&mut self, id: PacketId) {

@@ -73,8 +73,12 @@ fn of_publish(
     mount_point: Option<&MountPoint>,
 ) -> Traced {
     let mut traced = publish_head(publish.packet_id, publish.qos, publish.retain, publish.dup);
-    let topic = publish.topic.as_ref().map(|topic| topic.as_str());
-    let topic = topic.or(aliased).unwrap_or_default();
+    let topic = publish
+        .topic
+        .as_ref()
+        .map(|topic| topic.as_str())
+        .or(aliased)
+        .unwrap_or_default();
     let full = mount_point.map(|mount_point| mount_point.topic(topic));
     traced.message(full.as_deref().unwrap_or(topic), &publish.payload);
     with_properties(traced, &publish.properties, false)

@@ -159,8 +159,12 @@ impl Attempt<'_> {
     async fn verify(&self, context: &Context) -> Result<Login, Rejected> {
         let authenticator = self.security.authenticator();
         // MQTT 3 allows no password without a user name, so a token comes with an empty one.
-        let name = self.connect.username.as_ref().map(Utf8Str::as_str);
-        let name = name.filter(|name| !name.is_empty());
+        let name = self
+            .connect
+            .username
+            .as_ref()
+            .map(Utf8Str::as_str)
+            .filter(|name| !name.is_empty());
         let password = self.connect.password.as_deref().unwrap_or_default();
         let security = &context.config.security;
         let asks_service = security.http_nameless && security.http_url.is_some();

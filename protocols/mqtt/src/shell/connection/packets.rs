@@ -140,7 +140,10 @@ impl Shell<'_> {
     /// Decodes the publishes that can join the burst. A bad one ends the connection only after the
     /// earlier ones are enqueued.
     fn decode_followers(&mut self, tallies: &mut [Tally; 2]) {
-        while (self.input.first_byte()).is_some_and(|first| self.inbound.burst_takes(first))
+        while self
+            .input
+            .first_byte()
+            .is_some_and(|first| self.inbound.burst_takes(first))
             && self.may_decode()
             && self.decode(tallies)
         {

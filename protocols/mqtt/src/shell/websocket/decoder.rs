@@ -120,8 +120,9 @@ impl Decoder {
                 continue;
             }
 
-            let count = usize::try_from(self.left).unwrap_or(usize::MAX);
-            let count = count.min(bytes.len() - from);
+            let count = usize::try_from(self.left)
+                .unwrap_or(usize::MAX)
+                .min(bytes.len() - from);
             let part = bytes.get_mut(from..from + count).unwrap_or_default();
             for byte in part.iter_mut() {
                 *byte ^= self.mask[self.mask_at & 3];
