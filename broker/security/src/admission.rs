@@ -131,10 +131,12 @@ impl Admission {
                 waker: Mutex::default(),
             }),
         };
+
         // The connection is registered before the check, so that the next pass sees any change that
         // the check misses.
         let live = admitted.live.clone();
         self.0.connections.lock().insert(admitted.number, live);
+
         let (reason, error) = match self.0.check(&admitted.live) {
             None => {
                 self.0.audit.logged_in(caller);
@@ -144,6 +146,7 @@ impl Admission {
             Some(Revocation::Certificate) => ("certificate_revoked", LoginError::Revoked),
             Some(Revocation::Removed) => ("user_removed", LoginError::BadCredentials),
         };
+
         self.0.audit.login_failed(caller, "connect", reason);
         Err(error)
     }
@@ -164,6 +167,7 @@ impl AdmissionShared {
             let is_seen = before.is_some_and(|(seen_version, seen_state)| {
                 seen_version == version && bars_no_more(&seen_state, &state)
             });
+
             if !is_seen {
                 let began = core.env.now();
                 let all: Vec<_> = self.connections.lock().values().cloned().collect();
@@ -172,6 +176,7 @@ impl AdmissionShared {
                 }
                 core.env.sleep((core.env.now() - began) * REST_FACTOR).await;
             }
+
             let changed = tokio::select! {
                 biased;
                 changed = users.changed() => changed,

@@ -33,6 +33,7 @@ pub async fn reconcile_setting(
             Ok(())
         };
     }
+
     let mut logged = None;
     while !was_enabled() {
         let needs = if config.cluster.roles.is_gateway() {
@@ -49,10 +50,12 @@ pub async fn reconcile_setting(
                 Err(error) => return Err(SecurityError::Enable(error)),
             }
         };
+
         if logged.replace(needs) != Some(needs) {
             tracing::warn!(needs, "waiting to enable security");
         }
         env.sleep(RETRY_PAUSE).await;
     }
+
     Ok(())
 }

@@ -87,9 +87,11 @@ impl Revocations {
         names: &[CertifiedName],
     ) -> Result<bool, AdminError> {
         let _permit = self.core.rights(caller).cluster(op::Alter)?;
+
         // A name may just have been revoked at another node.
         self.core.metadata.barrier().await?;
         let image = self.core.image();
+
         let mut record = Vec::new();
         for (name, digest) in names {
             if image.security.revoked_names.contains(name) {
@@ -100,11 +102,13 @@ impl Revocations {
         if record.is_empty() {
             return Ok(false);
         }
+
         let command = Command::AlterRevocations {
             revoke: Vec::new(),
             record: record.clone(),
         };
         self.core.metadata.propose(command).await?;
+
         for Reissued { name, fingerprint } in record {
             let certificate = format!("{name} with the SHA-256 {fingerprint}");
             self.audit

@@ -63,6 +63,7 @@ impl Audit {
                 source,
             })?;
         }
+
         let logins = metric!(core.registry,
             IntCounterVec "mainstem_logins_total" ["protocol", "result"],
             "Logins, by protocol and result (ok, failed). Each admin request is one."
@@ -76,11 +77,13 @@ impl Audit {
             "MQTT subscriptions from which the ACLs withhold topics, counted at SUBSCRIBE, when a \
              session resumes, and when its ACLs change."
         )?;
+
         for protocol in [Protocol::Kafka, Protocol::Mqtt, Protocol::Admin] {
             for result in ["ok", "failed"] {
                 logins.with_label_values(&[protocol.name(), result]);
             }
         }
+
         let audit = Self(Arc::new(AuditShared {
             env: core.env.clone(),
             pending: Mutex::default(),
@@ -94,6 +97,7 @@ impl Audit {
             logins,
             denied,
         }));
+
         core.spawn("audit", audit.clone().run(core.clone()));
         Ok(audit)
     }

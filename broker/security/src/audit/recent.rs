@@ -56,6 +56,7 @@ impl RecentDenials {
             resource: bounded(resource),
             count: 1,
         };
+
         // The client id is not compared, so that a client that reconnects with new ids does not
         // push all other denials out.
         let is_repeat = |old: &Denial| {
@@ -65,6 +66,7 @@ impl RecentDenials {
         let repeated = self.denials.iter().position(is_repeat);
         let repeated = repeated.and_then(|place| self.denials.remove(place));
         new.count += repeated.map_or(0, |old| old.count);
+
         self.denials.push_front(new);
         self.denials.truncate(DENIALS_MAX);
     }

@@ -53,6 +53,7 @@ impl Authenticator {
                     outcome: login.map_err(|error| (error, error.to_string())),
                 };
             };
+
             let attempt = Attempt {
                 caller,
                 name,
@@ -68,6 +69,7 @@ impl Authenticator {
                 }
                 self.login_by(name, answer).map_err(failed)
             };
+
             LoginTest {
                 is_of_service: true,
                 outcome: outcome.await,
@@ -133,6 +135,7 @@ impl Authenticator {
             tracing::warn!(client_id, reason, "login rejected: {OVERRIDE_IS_OFF}");
             return Err(Failure::ServiceFailed);
         }
+
         self.login_by(attempt.name, answer)
     }
 
@@ -159,10 +162,12 @@ impl Authenticator {
         if expires_at_ms.is_some_and(|end| end <= self.0.core.env.host_wall_ms()) {
             return Err(Failure::Expired);
         }
+
         // A user of this name may have been stored during the call to the service.
         if !name.is_empty() && !self.is_free(name) {
             return Err(Failure::CredentialChanged);
         }
+
         let client_id = client_id.filter(|_| self.0.core.config.security.http_nameless);
         if client_id
             .as_deref()
@@ -170,6 +175,7 @@ impl Authenticator {
         {
             return Err(Failure::Malformed);
         }
+
         let user = match name {
             "" => Login::anonymous(),
             name => login_of(name, None),
@@ -179,6 +185,7 @@ impl Authenticator {
             ..rights.map(Arc::unwrap_or_clone).unwrap_or_default()
         };
         self.note_literal_allow(&rights);
+
         Ok(Login {
             expires_at_ms,
             rights: self.storable(Some(Arc::new(rights)))?,

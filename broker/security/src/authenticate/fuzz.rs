@@ -85,8 +85,10 @@ pub fn login_answer(body: &[u8]) -> Result<&'static str, String> {
     let Answer::Allow { rights, .. } = answer.map_err(|error| error.to_string())? else {
         return Ok("deny");
     };
+
     let is_escaped = body.contains(&b'\\') || body.contains(&b'%');
     assert!(is_escaped || body.windows(5).any(|word| word == b"allow"));
+
     let Some(rights) = rights else {
         return Ok("allow");
     };
@@ -95,6 +97,7 @@ pub fn login_answer(body: &[u8]) -> Result<&'static str, String> {
         Some(&*rights)
     );
     crate::authorize::check_compiled(&rights);
+
     Ok(
         match (rights.allows_all, rights.denies_rest, rights.rules.len()) {
             (true, ..) => "superuser",

@@ -135,6 +135,7 @@ impl Key {
         {
             return Ok(None);
         }
+
         let kind = key["kty"].as_str().ok_or(KeyError::NoType)?;
         let public = match (kind, key["crv"].as_str()) {
             ("RSA", _) => {
@@ -163,6 +164,7 @@ impl Key {
             },
             _ => return Ok(None),
         };
+
         Ok(Some(Self {
             id: key["kid"].as_str().map(str::to_owned),
             algorithm: algorithm.flatten(),

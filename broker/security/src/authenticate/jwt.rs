@@ -95,10 +95,12 @@ impl<'a> Jwt<'a> {
             .header
             .get("kid")
             .map(|id| id.as_str().ok_or(Failure::Malformed));
+
         // No extension is understood, so none may be critical.
         if self.header.get("crit").is_some() {
             return Err(Failure::Malformed);
         }
+
         let mut candidates = keys.candidates(id.transpose()?).peekable();
         candidates.peek().ok_or(Failure::UnknownKey)?;
         if candidates.any(|key| key.verifies(algorithm, self.signed.as_bytes(), &self.signature)) {
@@ -118,6 +120,7 @@ impl<'a> Jwt<'a> {
                 return Err(Failure::BadIssuer);
             }
         }
+
         let audiences = match self.claims.get("aud") {
             Some(Value::Array(audiences)) => audiences.as_slice(),
             Some(audience) => std::slice::from_ref(audience),
@@ -132,6 +135,7 @@ impl<'a> Jwt<'a> {
         {
             return Err(Failure::BadAudience);
         }
+
         let skew_ms = expected.clock_skew_ms;
         if self
             .time_ms("nbf")?
@@ -139,6 +143,7 @@ impl<'a> Jwt<'a> {
         {
             return Err(Failure::NotYetValid);
         }
+
         let expiry_ms = self.time_ms("exp")?.ok_or(Failure::NoExpiry)?;
         let mut ends = [expiry_ms, expiry_ms.saturating_add(skew_ms)].into_iter();
         ends.find(|end| *end > now_ms).ok_or(Failure::Expired)

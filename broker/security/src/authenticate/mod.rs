@@ -318,11 +318,13 @@ impl Authenticator {
         let token = Jwt::parse(token).ok_or(Failure::Malformed)?;
         let user = token.user(tokens.expected()).ok_or(Failure::BadName)?;
         claim(caller, user);
+
         let expires_at_ms = Some(tokens.verify(&token).await?);
         if name.is_some_and(|name| name != user) {
             return Err(Failure::NameMismatch);
         }
         let login = self.vouched_for(user)?;
+
         let config = &self.0.core.config.security;
         let [acl, roles] = [&config.jwt_acl_claim, &config.jwt_roles_claim];
         let [acl, roles] = [acl, roles].map(|claim| token.claim(claim.as_deref()));
@@ -337,6 +339,7 @@ impl Authenticator {
             Failure::BadRights
         })?;
         self.note_literal_allow(&rights);
+
         Ok(Login {
             expires_at_ms,
             rights: self.storable(rights.unless_empty())?,

@@ -159,6 +159,7 @@ impl Authenticator {
         if password.is_empty() || password.len() > PASSWORD_BYTES_MAX {
             return Err(Failure::BadPassword);
         }
+
         let users = &self.0.users;
         let passwords = &self.0.passwords;
         let mut check = Check {
@@ -171,6 +172,7 @@ impl Authenticator {
             password,
             tag: tag_of(&passwords.key, name, password),
         };
+
         if self.is_bootstrap(name) {
             if are_equal(&check.tag, &passwords.bootstrap_tag) {
                 return Ok(login_of(name, None));
@@ -178,17 +180,20 @@ impl Authenticator {
             self.hash(check, None).await?;
             return Err(Failure::BadPassword);
         }
+
         self.check_loaded()?;
         for _ in 0..CHECKS_MAX {
             let Some(user) = users.stored(name) else {
                 self.hash(check, None).await?;
                 return Err(Failure::UnknownUser);
             };
+
             let login = login_of(name, user.record.id);
             if remembers(&user, &check.tag) || user.record.credentials.matches_fast(password) {
                 self.upgrade_remembered(check, user).await;
                 return Ok(login);
             }
+
             let hashed = self.hash(check, Some(&user)).await?;
             if users
                 .stored(name)
@@ -197,6 +202,7 @@ impl Authenticator {
                 check.class = AdmissionClass::Begun;
                 continue;
             }
+
             match hashed {
                 Hashed::Wrong => return Err(Failure::BadPassword),
                 Hashed::Right => {}
@@ -207,6 +213,7 @@ impl Authenticator {
             }
             return Ok(login);
         }
+
         Err(Failure::CredentialChanged)
     }
 
@@ -225,6 +232,7 @@ impl Authenticator {
                 // The user has changed, so the caller checks the password again.
                 return Hashed::Wrong;
             }
+
             // An earlier attempt may have been hashed while this one waited.
             let is_known = present.is_some_and(|user| remembers(&user, &tag));
             let is_right = is_known || credentials.matches(&password);
@@ -232,6 +240,7 @@ impl Authenticator {
                 logins.queue.note_failure(address);
                 return Hashed::Wrong;
             };
+
             logins.users.remember(&name, offset, tag);
             match logins.passwords.upgrade_permit(&credentials) {
                 Some(permit) => {
@@ -241,6 +250,7 @@ impl Authenticator {
                 None => Hashed::Right,
             }
         };
+
         let bytes = check.password.len() + check.name.len();
         let hashed = self.0.queue.run(check.class, address, bytes, work).await;
         hashed.ok_or(Failure::QueueFull)

@@ -116,6 +116,7 @@ pub(crate) fn parse(
         Value::Object(topics) => older_list(topics)?,
         _ => return Err(RightsError::AclType),
     };
+
     let mut rules = Vec::new();
     for rule in written {
         // `eq` takes an attribute literally, and a deny also covers the filled topic.
@@ -133,6 +134,7 @@ pub(crate) fn parse(
     {
         return Err(RightsError::FilledTopicTooLong);
     }
+
     let roles = texts(roles).ok_or(RightsError::RolesType)?;
     let roles = roles.into_iter().map(str::to_owned).collect();
     Ok(LoginRights {
@@ -237,6 +239,7 @@ fn rule(value: &Value) -> Result<Vec<LoginRule>, RuleError> {
     if !keys.all(|key| is_known(key)) {
         return Err(RuleError::UnknownKey);
     }
+
     let action = value["action"].as_str().and_then(actions);
     let action = action.ok_or(RuleError::Action)?;
     let topics = match (&value["topic"], &value["topics"]) {
@@ -245,6 +248,7 @@ fn rule(value: &Value) -> Result<Vec<LoginRule>, RuleError> {
         _ => None,
     };
     let topics = topics.ok_or(RuleError::Topics)?;
+
     let is_allow = match value["permission"].as_str() {
         Some("allow") => true,
         Some("deny") => false,
@@ -255,6 +259,7 @@ fn rule(value: &Value) -> Result<Vec<LoginRule>, RuleError> {
         retain if retain.is_null() || retain == "all" => None,
         retain => Some(boolean(retain).ok_or(RuleError::Retain)?),
     };
+
     let of_topic = |text| {
         Ok(LoginRule {
             is_allow,
@@ -293,6 +298,7 @@ fn allow(actions: RuleActions, text: &str) -> Result<LoginRule, RuleError> {
     if !topic::is_legal_filter(filter) {
         return Err(RuleError::InvalidFilter);
     }
+
     let is_attribute = |rest: &str| {
         let name = rest
             .strip_prefix(ATTRIBUTE)
@@ -306,6 +312,7 @@ fn allow(actions: RuleActions, text: &str) -> Result<LoginRule, RuleError> {
     if exact.is_none() && !placeholders.all(|(at, _)| is_known(&filter[at..])) {
         return Err(RuleError::UnknownPlaceholder);
     }
+
     // A deny with the placeholder of a stored ACL would match nothing.
     if exact.is_none() && filter.split('/').any(|level| matches!(level, "%u" | "%c")) {
         return Err(RuleError::StoredPlaceholder);
@@ -313,6 +320,7 @@ fn allow(actions: RuleActions, text: &str) -> Result<LoginRule, RuleError> {
     if PREFIXES.contains(&topic::split_first_level(filter).0) {
         return Err(RuleError::Prefix);
     }
+
     Ok(LoginRule {
         is_allow: true,
         on_publish: actions != RuleActions::Subscribe,

@@ -162,6 +162,7 @@ impl SaslExchange {
         if first.is_delegation_token {
             return Err(Failure::DelegationToken);
         }
+
         let shared = &self.authenticator.0;
         // The false salt is derived for every user, so that the timing is the same.
         let false_salt = shared.users.false_salt(mechanism, &first.name);
@@ -169,10 +170,12 @@ impl SaslExchange {
             Some((owner, credential)) => (Some(owner), credential),
             None => (None, ScramCredential::decoy(mechanism, false_salt)),
         };
+
         let mut nonce = [0; NONCE_BYTES];
         shared.core.env.random.fill(&mut nonce);
         let challenge = Challenge::new(&first, credential, &BASE64_URL_SAFE_NO_PAD.encode(nonce));
         let server_first = challenge.server_first.clone().into();
+
         self.state = SaslState::Challenged(Box::new(Scram {
             name: first.name,
             challenge,

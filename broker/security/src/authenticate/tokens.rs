@@ -86,6 +86,7 @@ impl Tokens {
         if !config.has_tokens() {
             return Ok(None);
         }
+
         let url = config.jwks_url.clone().unwrap_or_default();
         let unusable = |error: JwksError| SecurityError::Unusable {
             key: "sasl.oauthbearer.jwks.endpoint.url",
@@ -95,6 +96,7 @@ impl Tokens {
         if !url.is_empty() && (config.token_issuer.is_none() || config.token_audiences.is_empty()) {
             return Err(unusable(JwksError::NoExpectedClaims));
         }
+
         let source = Source {
             env: env.clone(),
             url: url.clone(),
@@ -111,6 +113,7 @@ impl Tokens {
             keys.store(Some(Arc::new(set)));
             attempted.cancel();
         }
+
         Ok(Some(Self(Arc::new(TokensShared {
             keys,
             attempted,
@@ -242,6 +245,7 @@ impl Tokens {
         {
             outcome = Err(error.to_string());
         }
+
         let url = self.0.source.shown();
         let keys = self.0.keys.load_full();
         if let Err(error) = &outcome
@@ -253,6 +257,7 @@ impl Tokens {
                 tracing::warn!(%url, %error, "failed to load the JWKS; no token logs in until a retry succeeds");
             }
         }
+
         last.insert(outcome).is_ok() && keys.is_some_and(|keys| keys.count() > 0)
     }
 

@@ -63,6 +63,7 @@ impl AclFilter {
         let is_host = |host: &str| {
             host == acl.host || address(host).is_some_and(|ip| Some(ip) == address(&acl.host))
         };
+
         (self.principal.as_ref()).is_none_or(|principal| *principal == acl.principal)
             && self.resource.is_none_or(|kind| kind == acl.resource)
             && self.operation.is_none_or(|one| one == acl.operation)
@@ -92,6 +93,7 @@ impl AclFilter {
             operation: Operation::All,
             permission: Permission::Deny,
         });
+
         let from_first = state.acls.range::<_, Arc<Acl>>(first..);
         from_first.take_while(move |acl| {
             principal.is_none_or(|principal| *principal == acl.principal)
@@ -144,6 +146,7 @@ pub(super) fn validate(acl: &Acl) -> Result<(), AdminError> {
             "The only valid name for the CLUSTER resource is {CLUSTER_NAME}"
         )));
     }
+
     if acl.name.is_empty() {
         return Err(invalid("Invalid empty resource name"));
     }
@@ -153,6 +156,7 @@ pub(super) fn validate(acl: &Acl) -> Result<(), AdminError> {
             acl.name.len()
         )));
     }
+
     validate_principal(&acl.principal)?;
     if acl.host != WILDCARD && address(&acl.host).is_none() {
         return Err(invalid("the host must be one IP address, or *"));

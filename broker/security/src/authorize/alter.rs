@@ -106,9 +106,11 @@ impl Authorizer {
     ) -> BoxFuture<'a, Result<Vec<Vec<Arc<Acl>>>, AdminError>> {
         Box::pin(async move {
             let permit = self.0.core.rights(caller).cluster(op::Alter)?;
+
             // The filters must also match what was just created through another node.
             self.0.core.metadata.barrier().await?;
             let image = self.0.core.image();
+
             let mut examined = 0;
             let mut count = 0;
             let mut matched = Vec::new();
@@ -126,6 +128,7 @@ impl Authorizer {
                 }
                 matched.push(selected);
             }
+
             let doomed = matched.iter().flatten().cloned().collect();
             self.commit(permit, caller, Change::Remove, doomed).await?;
             Ok(matched)

@@ -139,6 +139,7 @@ impl Authorizer {
                         granted = rights.subscribe(&births);
                     }
                 }
+
                 let decision = match granted {
                     (None, filters) if !filters.is_empty() => Decision::of(rights.without_rule()),
                     (rule, _) => Decision::of(Verdict::of(rule.as_ref())),
@@ -155,6 +156,7 @@ impl Authorizer {
         if topic::is_reserved(name) {
             return Decision::denied("only the broker publishes to this topic");
         }
+
         let stored_in = &*self.stored_in(name);
         let access = self.access(stored_in);
         if matches!(access, Some(MqttAccess::Read | MqttAccess::None))
@@ -162,14 +164,17 @@ impl Authorizer {
         {
             return Decision::denied("mqtt.access of its Kafka topic does not allow writing");
         }
+
         let write = rights.record(Operation::Write, name, Some(stored_in));
         if !write.is_allowed() || (access.is_some() && operation == Operation::Write) {
             return Decision::of(write);
         }
+
         let create = Decision::of(rights.create(name, stored_in));
         if operation == Operation::Create {
             return create;
         }
+
         let mut decision = Decision::of(write);
         if !create.is_allowed {
             decision.reason += &format!("; but topic {stored_in} must be created first");

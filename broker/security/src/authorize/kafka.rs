@@ -47,9 +47,11 @@ impl Rights {
                 _ => return Verdict::Protected,
             }
         }
+
         if self.is_super_user {
             return Verdict::SuperUser;
         }
+
         if let Some(deny) = self.on(Deny, operation, kind, name) {
             return Verdict::Rule(deny);
         }
@@ -59,6 +61,7 @@ impl Rights {
         if is_topic && self.login().is_some() && self.is_closed_by_list(routing, operation, name) {
             return Verdict::Login(false);
         }
+
         // A dead letter is readable only by those who could have read the message in its topic.
         if is_topic
             && operation == Operation::Read
@@ -69,6 +72,7 @@ impl Rights {
                 return verdict;
             }
         }
+
         if is_topic
             && operation == Operation::Read
             && routing.metrics_topics.iter().any(|topic| topic == name)
@@ -77,6 +81,7 @@ impl Rights {
         {
             return denial;
         }
+
         Verdict::of(self.on(Allow, operation, kind, name))
     }
 
@@ -148,6 +153,7 @@ pub(super) fn topics_closed_by(routing: &Routing, acl: &Acl) -> Vec<String> {
     let Some(text) = acl::filter_of(acl).filter(|_| acl.permission == Deny) else {
         return Vec::new();
     };
+
     let user = match acl.principal.strip_prefix(USER_PREFIX) {
         None | Some(WILDCARD) => None,
         Some(name) if filter::is_safe_value(name) && !Principal::user(name).is_anonymous() => {
@@ -155,6 +161,7 @@ pub(super) fn topics_closed_by(routing: &Routing, acl: &Acl) -> Vec<String> {
         }
         Some(_) => Some(Value::Any),
     };
+
     if user.is_none() && split_first_level(text).0 == filter::USER {
         let own = [filter::USER, OVERFLOW_TOPIC];
         let any = Values {
@@ -163,6 +170,7 @@ pub(super) fn topics_closed_by(routing: &Routing, acl: &Acl) -> Vec<String> {
         };
         return with_routed(routing, own, &any.resolve(text).unwrap_or_default());
     }
+
     let values = Values {
         user: user.unwrap_or(Value::Any),
         client: Value::Any,
@@ -172,6 +180,7 @@ pub(super) fn topics_closed_by(routing: &Routing, acl: &Acl) -> Vec<String> {
     if filter::is_wildcard(level) {
         return vec![WILDCARD.to_owned()];
     }
+
     let rest = routing.overflowing_rest(level);
     let overflows = rest.is_some_and(|rest| filter::overlaps(&denied, &format!("{level}/{rest}")));
     let own = has_own_topic_name(level).then_some(level);

@@ -324,10 +324,12 @@ impl List {
             filters,
             is_final: true,
         };
+
         for entry in &self.0 {
             if entry.subscriptions & levels == 0 {
                 continue;
             }
+
             let covers = entry.covers(asked);
             if !entry.is_allow {
                 levels &= if covers {
@@ -340,6 +342,7 @@ impl List {
                 }
                 continue;
             }
+
             // An exact allow of one topic is also a part of a wider filter.
             let own = entry.filter.as_deref();
             let own = own.filter(|own| !entry.is_exact || !own.contains(['+', '#']));
@@ -351,6 +354,7 @@ impl List {
                 return finally(vec![asked.to_owned()]);
             }
         }
+
         Granted {
             filters,
             is_final: false,

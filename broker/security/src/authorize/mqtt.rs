@@ -277,6 +277,7 @@ impl MqttRights {
         if rights.is_super_user {
             return Verdict::SuperUser;
         }
+
         let levels = split_first_level(topic);
         let on_topic = |permission| rights.on(permission, operation, Topic, stored_in?);
         let on_filter = |permission| rights.on_filter(permission, operation, levels, |_| true);
@@ -284,6 +285,7 @@ impl MqttRights {
             let deny = on_filter(Deny)?;
             self.exception(deny, operation, topic).or(Some(deny))
         });
+
         // An alias under `$SYS` must not be a way around a Deny under `$presence`.
         let is_alias = levels.0 == SYS && stored_in == Some(PRESENCE_TOPIC);
         let own_name = is_alias.then(|| presence::name_of_alias(topic)).flatten();
@@ -293,12 +295,14 @@ impl MqttRights {
         {
             return Verdict::Rule(rule);
         }
+
         if let Some(list) = &self.list
             && first.is_none_or(Rule::is_allow)
             && let Some(is_allowed) = listed(list)
         {
             return Verdict::Login(is_allowed);
         }
+
         // An alias without a rule of its own is denied whenever the record's own name is.
         if let Some(verdict) = of_own_name
             && !verdict.is_allowed()
@@ -307,6 +311,7 @@ impl MqttRights {
         {
             return verdict;
         }
+
         let rule = first
             .or_else(|| {
                 on_topic(Allow).filter(|_| levels.0 != SYS || stored_in == Some(PRESENCE_TOPIC))
@@ -360,6 +365,7 @@ impl MqttRights {
         if self.rights.is_super_user {
             return (None, vec![asked.to_owned()]);
         }
+
         let (level, _) = split_first_level(asked);
         if let Some(deny) = self.deny_covering(asked) {
             return (Some(deny.clone()), Vec::new());
@@ -367,6 +373,7 @@ impl MqttRights {
         if self.is_open {
             return (None, vec![asked.to_owned()]);
         }
+
         let mut narrowing = Narrowing::new(asked);
         if self.routing.overlaps_presence(asked) {
             if let Some(allow) = self.open_topic(PRESENCE_TOPIC) {
@@ -383,6 +390,7 @@ impl MqttRights {
             self.add_topic_allows(level, &mut narrowing);
         }
         self.add_route_allows(&mut narrowing);
+
         if !narrowing.is_whole {
             let values = self.rights.values(Allow);
             let add = |allow: &Rule| {
@@ -392,6 +400,7 @@ impl MqttRights {
             self.rights
                 .on_filter(Allow, Read, split_first_level(asked), add);
         }
+
         // The level may be routed to the overflow topic at any moment, before the subscription is
         // narrowed again.
         narrowing.is_whole |= level != SYS && self.open_topic(OVERFLOW_TOPIC).is_some();
@@ -403,10 +412,12 @@ impl MqttRights {
         if rights.is_super_user {
             return Verdict::SuperUser;
         }
+
         let group = format!("{FILTER_PREFIX}{name}");
         let deny = (rights.on(Deny, Read, Group, &group))
             .or_else(|| self.filter_rule(Deny, asked, filter::overlaps))
             .or_else(|| self.topic_denies_overlapping(asked));
+
         if deny.is_none()
             && let Some(denial) = self.metrics_denial(asked, None)
         {
@@ -423,6 +434,7 @@ impl MqttRights {
         {
             return denial;
         }
+
         self.verdict(deny.or_else(|| {
             rights.on(Allow, Read, Group, &group)?;
             let on_topic = self.topic_allows_covering(asked);
@@ -435,6 +447,7 @@ impl MqttRights {
         if presence::is_name(asked) || !self.routing.overlaps_presence(asked) {
             return None;
         }
+
         let own = presence::name_of_alias(asked).filter(|own| !own.ends_with('#'));
         let own = own.as_deref().unwrap_or(presence::NAMES);
         let denies = |list: &List| list.whole(Read, own, ANY_QOS).for_any() == Some(false);
@@ -449,6 +462,7 @@ impl MqttRights {
         if self.rights.is_super_user {
             return Verdict::SuperUser;
         }
+
         let denial = self.deny_overlapping(asked).map(Verdict::Rule);
         let denial = denial.or_else(|| self.metrics_denial(asked, None));
         denial.unwrap_or_else(|| {
@@ -462,6 +476,7 @@ impl MqttRights {
         let is_exception = self.has_exceptions
             && (self.filter_rule(Allow, asked, filter::covers))
                 .is_some_and(|allow| !allow.is_for_everyone());
+
         let deny = self.filter_rule(Deny, asked, filter::overlaps);
         let deny = deny.filter(|deny| !(is_exception && deny.is_for_everyone()));
         deny.or_else(|| self.topic_denies_overlapping(asked))
@@ -530,6 +545,7 @@ impl MqttRights {
         if self.routing.overlaps_presence(asked) {
             return self.topic_rule(Deny, PRESENCE_TOPIC);
         }
+
         let mut routes = self.routing.routes_of(asked);
         let on_route = routes.find_map(|route| self.topic_rule(Deny, &route.topic));
         on_route.or_else(|| {
@@ -546,10 +562,12 @@ impl MqttRights {
             let allow = self.topic_rule(Allow, PRESENCE_TOPIC);
             return allow.filter(|_| !is_denied);
         }
+
         let mut allow = match self.routing.route_covering(asked) {
             Some(_) => None,
             None => Some(self.topic_allow_covering(split_first_level(asked).0)?),
         };
+
         let routes = self.routing.routes_of(asked);
         for route in routes.filter(|route| route.is_active()) {
             allow = Some(self.topic_rule(Allow, &route.topic)?);
@@ -603,6 +621,7 @@ impl MqttRights {
                 acl::is_on_all(&deny.acl) || name == OVERFLOW_TOPIC || may_name_levels(deny)
             });
         }
+
         let overflows = self.routing.placement(level).publishes_overflow();
         let overflow = self.topic_rule(Deny, OVERFLOW_TOPIC).filter(|_| overflows);
         overflow.or_else(|| self.own_topic_rule(Deny, level))

@@ -84,6 +84,7 @@ impl Rights {
                     .collect(),
             }
         };
+
         Self {
             is_super_user,
             is_removed: false,
@@ -188,6 +189,7 @@ impl Rights {
         let tries = self.filters(permission);
         let mut tries = tries.filter(|trie| trie.has(operation)).peekable();
         tries.peek()?;
+
         let mut search = Search {
             permission,
             request: self.request(operation),

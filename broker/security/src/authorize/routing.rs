@@ -109,6 +109,7 @@ impl Routing {
             let empty = Self::new(self.configured_metrics_topic.clone());
             (empty, changed_levels(&Image::default(), image))
         };
+
         next.is_full = is_full;
         next.has_presence = image.presence_topic().is_some();
         next.taken_names = (internal_topics::ALL.iter().map(|declared| declared.name))
@@ -122,6 +123,7 @@ impl Routing {
             .collect();
         next.metrics_topics.sort_unstable();
         next.metrics_topics.dedup();
+
         for level in changed {
             next.levels.remove(&level);
             next.exceptions.remove(&level);
@@ -133,6 +135,7 @@ impl Routing {
             } else {
                 next.dead_letters.remove(&level);
             }
+
             let Some(placement) = next.decide(image, &level, &access) else {
                 continue;
             };
@@ -146,6 +149,7 @@ impl Routing {
             }
             next.levels.insert(level, placement);
         }
+
         next
     }
 
@@ -160,6 +164,7 @@ impl Routing {
             let overflows = image.routes.get(level)?.target == RouteTarget::Overflow;
             return (overflows && !self.is_full).then_some(Placement::Overflow);
         };
+
         Some(if access(topic) == MqttAccess::None {
             Placement::Overflow
         } else if mapping::goes_to_overflow(image, level) {

@@ -48,6 +48,7 @@ impl RuleSet {
         } else if let Some(name) = acl.principal.strip_prefix(ROLE_PREFIX) {
             self.roles.edit(name, edit);
         }
+
         let is_topic_rule = acl.resource == ResourceType::Topic && acl::filter_of(acl).is_none();
         let is_on_records = rule.is_about(Operation::Read) || rule.is_about(Operation::Write);
         if is_topic_rule && !acl::is_on_all(acl) && is_on_records {

@@ -38,6 +38,7 @@ pub(super) fn metrics_withheld_by(state: &CompiledAcls, acl: &Acl) -> Vec<String
     if state.routing.metrics_topics.is_empty() {
         return Vec::new();
     }
+
     let user = acl.principal.strip_prefix(USER_PREFIX);
     let role = acl.principal.strip_prefix(ROLE_PREFIX);
     let login = LoginRights {
@@ -52,12 +53,14 @@ pub(super) fn metrics_withheld_by(state: &CompiledAcls, acl: &Acl) -> Vec<String
         login_rights: Some(Arc::new(login)),
         user_id: None,
     };
+
     let mut alone = RuleSet::default();
     alone.change(Change::Add, &Arc::new(acl.clone()));
     let by_acl = Rights::new(&alone, subject.clone(), false, Vec::new);
     if by_acl.source_denial(&state.routing).is_none() {
         return Vec::new();
     }
+
     let rights = Rights::new(&state.rules, subject, false, Vec::new);
     let mut topics = state.routing.metrics_topics.clone();
     topics.retain(|topic| !rights.reads_by_name(topic));
@@ -152,6 +155,7 @@ impl MqttRights {
         if !(has_level || is_routed_here()) || self.rights.reads_by_name(topic) {
             return None;
         }
+
         // The MQTT topic does not show the sender if the record's key cannot be part of a topic, or
         // if a route may have turned the key into another topic.
         let key = rest
@@ -160,6 +164,7 @@ impl MqttRights {
         if self.is_allowed_by_name(topic, key) {
             return None;
         }
+
         let sources = sparkplug::sources_of_metrics(key);
         sources.iter().find_map(|source| self.denial_in(source))
     }
@@ -174,6 +179,7 @@ impl MqttRights {
                 && (values.resolve(allow.filter()))
                     .is_some_and(|allowed| filter::covers(&allowed, &metrics))
         };
+
         let levels = (topic, Some(key));
         let stored = self.rights.on_filter(Allow, Read, levels, names_topic);
         stored.is_some() || (self.list.as_ref()).is_some_and(|list| list.reads_by_name(&metrics))

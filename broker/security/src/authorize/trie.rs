@@ -146,6 +146,7 @@ impl<F: FnMut(&Rule) -> bool> Search<'_, F> {
             }
             rest = Some("#");
         }
+
         let is_wildcard = filter::is_wildcard(level);
         let variable = [
             (&node.user, self.values.user),
@@ -163,6 +164,7 @@ impl<F: FnMut(&Rule) -> bool> Search<'_, F> {
                 return Some(rule);
             }
         }
+
         let mixed = node.mixed.find_map(&mut |own, child| {
             if !self.values.overlaps_level(own, level) {
                 return None;
@@ -172,6 +174,7 @@ impl<F: FnMut(&Rule) -> bool> Search<'_, F> {
         if mixed.is_some() {
             return mixed;
         }
+
         if !is_wildcard {
             return self.enter(node.named.get(level)?, rest);
         }

@@ -126,6 +126,7 @@ fn check_limit(QuotaChange { entity, key, value }: &QuotaChange) -> Result<(), Q
         (_, true) => return Err(QuotaError::ClientsOnly(*key)),
         (_, false) => {}
     }
+
     let Some(value) = *value else {
         return Ok(());
     };

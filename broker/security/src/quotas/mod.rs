@@ -149,11 +149,13 @@ impl Quotas {
         if self.0.version.load(Ordering::Acquire) == 0 {
             return Some(Duration::ZERO);
         }
+
         let key = QuotaKey::ConnectionCreationRate;
         let mut state = self.0.state.lock();
         let Some((owner, per_second)) = entities::of_address(&state.stored, address, key) else {
             return Some(Duration::ZERO);
         };
+
         let bucket = state.buckets.entry((owner, key));
         let mut bucket = bucket.or_insert_with(|| self.0.new_bucket(key)).lock();
         let now = self.0.core.env.now();
@@ -355,6 +357,7 @@ impl Meter {
         let Some(caller) = state.slots.caller(self.number) else {
             return;
         };
+
         let limits = Rate::ALL.into_iter().filter_map(|rate| {
             let (key, units) = rate.key();
             let (owner, value) = entities::of_client(&state.stored, caller, key)?;
@@ -369,6 +372,7 @@ impl Meter {
         });
         let limits: Vec<Limit> = limits.collect();
         let limited = limits.iter().map(|limit| limit.rate.bit()).sum();
+
         *self.limits.lock() = limits;
         self.limited.store(limited, Ordering::Relaxed);
         let version = self.shared.version.load(Ordering::Acquire);

@@ -91,10 +91,12 @@ impl Users {
             let permit = self.0.core.rights(caller).cluster(op::Alter)?;
             check_name(name).map_err(invalid)?;
             self.check_right(caller, name)?;
+
             let roles = roles.map(validate::roles).transpose()?;
             let (credentials, generated) = self.credentials_of(password).await?;
             let resource = describe(name, roles.as_ref());
             let missing = not_found(name);
+
             let decide = move |present: Option<Record>| {
                 let present = present.ok_or_else(|| missing.clone())?;
                 let is_revoked = credentials.is_empty() && !present.credentials.is_empty();
@@ -104,6 +106,7 @@ impl Users {
                     roles: roles.clone().unwrap_or(present.roles),
                 }))
             };
+
             self.change(permit, caller, "set-password", resource, name, decide)
                 .await?;
             Ok(generated)
@@ -342,6 +345,7 @@ impl Users {
                 ..user
             }))
         };
+
         let audit = &self.0.audit;
         let mut stored = 0;
         for batch in users.chunks(IMPORT_BATCH_USERS) {
@@ -350,6 +354,7 @@ impl Users {
                 AdminError::new(error.code, message)
             })?;
             stored += batch.len();
+
             match batch {
                 [(first, _), .., (last, _)] if users.len() > IMPORT_BATCH_USERS => {
                     let resource = format!("{} users, from {first} to {last}", batch.len());
@@ -360,6 +365,7 @@ impl Users {
                 }),
             }
         }
+
         let replaced = users
             .iter()
             .filter(|(_, edit)| edit.replaces.load(Ordering::Relaxed));

@@ -167,6 +167,7 @@ impl ImportedHash {
             "sha512" => MessageDigest::sha512(),
             _ => return Err(HashError::UnknownDigest),
         };
+
         let (function, allowed) = match (kind, option) {
             ("salted", "prefix" | "suffix") => {
                 let is_prefix = option == "prefix";
@@ -184,6 +185,7 @@ impl ImportedHash {
                 )
             }
         };
+
         let hash = decode("hash", hash, 0..=TEXT_BYTES_MAX)?;
         if !allowed.contains(&hash.len()) {
             return Err(HashError::Length {
@@ -191,6 +193,7 @@ impl ImportedHash {
                 function: format!("{kind} {name}"),
             });
         }
+
         Ok(Self {
             function,
             salt: decode("salt", salt, EMQX_SALT_BYTES)?,

@@ -186,6 +186,7 @@ impl WriterTask {
         if applied.await.is_err() || self.writable_end()? != end {
             return Err(WriteError::NotWritten);
         }
+
         let (mut records, stored) = self.decide(requests);
         if !records.is_empty() {
             if self.local.secret.get().is_none() {
@@ -199,6 +200,7 @@ impl WriterTask {
                 .next();
             self.written = end;
         }
+
         let stored = stored.into_iter();
         Ok(stored.map(|stored| Response { end, stored }).collect())
     }
@@ -239,6 +241,7 @@ impl WriterTask {
             }
             outcomes.push(stored);
         }
+
         (records, outcomes)
     }
 

@@ -102,6 +102,7 @@ impl PlannedUser {
         };
         let password = self.password.as_deref().map(str::as_bytes);
         let new_password = password.filter(|password| !is_stored(password));
+
         let after = match &before {
             None if !self.new => return None,
             Some(_) if self.new && new_password.is_some() => return None,
@@ -122,6 +123,7 @@ impl PlannedUser {
                 user
             }
         };
+
         Some(UserWrite {
             before,
             after,
@@ -194,6 +196,7 @@ impl Users {
     ) -> Result<Vec<(String, Option<UserWrite>)>, AdminError> {
         let core = &self.0.core;
         let share = users.len().div_ceil(hash_threads(core)).max(1);
+
         let mut jobs = Vec::new();
         for part in users.chunks(share).map(<[_]>::to_vec) {
             let this = self.clone();
@@ -209,6 +212,7 @@ impl Users {
             let hashing = async move { env.blocking("derive credentials", hash).await };
             jobs.push(core.env.start("hash users", hashing));
         }
+
         let mut writes = Vec::new();
         for job in jobs {
             writes.extend(job.await.ok().flatten().ok_or_else(stopping)?);
@@ -233,6 +237,7 @@ impl Users {
                 Some(write) => edits.push((name, write)),
             }
         }
+
         let decide = |write: &UserWrite, present: Option<Record>| {
             let has_conflict = present != write.before;
             write.has_conflict.store(has_conflict, Ordering::Relaxed);
@@ -243,11 +248,13 @@ impl Users {
             })
         };
         self.store()?.update(&edits, decide).await?;
+
         for (name, write) in edits {
             if write.has_conflict.into_inner() {
                 outcome.conflicts.push(name);
                 continue;
             }
+
             match write.before {
                 Some(before) => {
                     outcome.changed += 1;
@@ -257,6 +264,7 @@ impl Users {
                 }
                 None => outcome.added += 1,
             }
+
             let resource = describe(&name, Some(&write.after.roles));
             self.0.audit.changed(caller, "import-user", &resource);
         }

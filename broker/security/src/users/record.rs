@@ -83,6 +83,7 @@ impl Record {
         } = &self.credentials;
         let mut flags = scram.iter().fold(0, |all, one| all | one.mechanism as u8);
         flags |= fast.map_or(0, |_| FAST) | imported.as_ref().map_or(0, |_| IMPORTED);
+
         let mut writer = Writer::new(VERSION);
         writer.i64(self.id.map_or(NEW_ID, |id| id.0)).u8(flags);
         for one in scram {
@@ -95,6 +96,7 @@ impl Record {
         if let Some(imported) = imported {
             writer.text(imported);
         }
+
         writer.varint(self.roles.len() as u64);
         for role in &self.roles {
             writer.text(role);

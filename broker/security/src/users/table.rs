@@ -85,6 +85,7 @@ impl Table {
             self.remove(name, offset);
             return true;
         };
+
         let Some(record) = Record::decode(value) else {
             tracing::error!(
                 user = %name,
@@ -99,6 +100,7 @@ impl Table {
             };
             return self.apply(name, offset, Some(&locked.encode()));
         };
+
         let Some(entry) = Entry::new(name, offset, value) else {
             return false;
         };

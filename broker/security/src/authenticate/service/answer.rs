@@ -112,6 +112,7 @@ impl Answer {
         if body.len() > ANSWER_BYTES_MAX {
             return Err(AnswerError::TooLarge);
         }
+
         // The body must be checked for an object, because serde also reads a struct from an array.
         let text = without_bom(body).trim_ascii_start();
         let body = if text.starts_with(b"{") {
@@ -120,12 +121,14 @@ impl Answer {
             Body::of_form(text)
         };
         let body = body.ok_or(AnswerError::Syntax)?;
+
         match body.result.as_str() {
             Some("allow") => {}
             Some("deny" | "ignore") => return Ok(Self::Deny),
             None if body.result.is_null() => return Ok(Self::Deny),
             _ => return Err(AnswerError::Result),
         }
+
         let mut rights = rights::parse(&body.acl, &body.roles, &body.client_attrs)?;
         let is_superuser = match &body.is_superuser {
             value if value.is_null() || value == "" => false,
@@ -135,6 +138,7 @@ impl Answer {
             (rights.allows_all, rights.denies_rest) = (true, false);
             rights.rules = Vec::new();
         }
+
         let expires_at_ms = match body.expire_at.as_f64() {
             None if body.expire_at.is_null() => None,
             Some(seconds) if seconds <= EXPIRY_S_MAX => Some((seconds * 1000.0) as i64),
@@ -145,6 +149,7 @@ impl Answer {
             Value::String(id) => Some(id.as_str()).filter(|id| !id.is_empty()),
             _ => return Err(AnswerError::ClientId),
         };
+
         Ok(Self::Allow {
             client_id: client_id.map(Arc::from),
             rights: rights.unless_empty(),

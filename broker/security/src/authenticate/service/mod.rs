@@ -204,6 +204,7 @@ impl Service {
         if let Some(answer) = self.cached(&key) {
             return Ok(answer);
         }
+
         let core = &self.0.core;
         let limit = Duration::from_millis(match protocol {
             Protocol::Mqtt => core.config.mqtt.connect_timeout_ms,
@@ -216,6 +217,7 @@ impl Service {
             if let Some(answer) = self.cached(&key) {
                 return Ok(answer);
             }
+
             // The call runs in its own task. So a client that leaves frees no turn, and finds the
             // cached answer on reconnecting.
             let service = self.clone();
@@ -230,6 +232,7 @@ impl Service {
             let answer = answer.ok().flatten().flatten();
             answer.ok_or(Failure::ServiceFailed)
         };
+
         let answer = core.env.timeout(limit.mul_f64(LOGIN_TIME_SHARE), asked);
         answer.await.unwrap_or(Err(Failure::ServiceSlow))
     }
@@ -278,10 +281,12 @@ impl Service {
                 );
                 return Ok((answer, if has_client_id { body.len() } else { 0 }));
             };
+
             check_prefixes(rights, &core.config)
                 .map_err(|error| ServiceError::Response(error.into()))?;
             Ok((answer, body.len()))
         });
+
         let result = match &answer {
             Ok((Answer::Allow { .. }, _)) => "allow",
             Ok((Answer::Deny, _)) => "deny",
@@ -291,6 +296,7 @@ impl Service {
                 failure
             }
         };
+
         metrics.requests.with_label_values(&[result]).inc();
         let took = core.env.now().saturating_sub(began);
         metrics.duration.observe(took.as_secs_f64());
