@@ -63,8 +63,11 @@ impl RecentDenials {
             (&old.resource, &old.principal, &old.host) == (&new.resource, &new.principal, &new.host)
                 && (&old.operation, &old.protocol) == (&new.operation, &new.protocol)
         };
-        let repeated = self.denials.iter().position(is_repeat);
-        let repeated = repeated.and_then(|place| self.denials.remove(place));
+        let repeated = self
+            .denials
+            .iter()
+            .position(is_repeat)
+            .and_then(|place| self.denials.remove(place));
         new.count += repeated.map_or(0, |old| old.count);
 
         self.denials.push_front(new);

@@ -42,16 +42,18 @@ impl Authenticator {
     ) -> BoxFuture<'a, LoginTest> {
         Box::pin(async move {
             let is_token = caller.protocol == Protocol::Mqtt && self.is_token(Some(name), password);
-            let service = self.service_of(caller, name).filter(|_| !is_token);
-            let Some(service) = service else {
-                let login = match caller.protocol {
-                    Protocol::Kafka => self.plain(caller, name, password).await,
-                    _ => self.password(caller, Some(name), password).await,
-                };
-                return LoginTest {
-                    is_of_service: false,
-                    outcome: login.map_err(|error| (error, error.to_string())),
-                };
+            let service = match self.service_of(caller, name) {
+                Some(service) if !is_token => service,
+                _ => {
+                    let login = match caller.protocol {
+                        Protocol::Kafka => self.plain(caller, name, password).await,
+                        _ => self.password(caller, Some(name), password).await,
+                    };
+                    return LoginTest {
+                        is_of_service: false,
+                        outcome: login.map_err(|error| (error, error.to_string())),
+                    };
+                }
             };
 
             let attempt = Attempt {
@@ -62,8 +64,11 @@ impl Authenticator {
             };
             let failed = |failure: Failure| (failure.error(), failure.label().to_owned());
             let outcome = async {
-                let answer = service.ask_anew(attempt.request().map_err(failed)?).await;
-                let answer = answer.map_err(|why| (LoginError::Unavailable, why.to_string()))?;
+                let request = attempt.request().map_err(failed)?;
+                let answer = service
+                    .ask_anew(request)
+                    .await
+                    .map_err(|why| (LoginError::Unavailable, why.to_string()))?;
                 if self.has_unusable_override(caller, &answer) {
                     return Err((LoginError::Unavailable, OVERRIDE_IS_OFF.to_owned()));
                 }
@@ -118,8 +123,12 @@ impl Authenticator {
     pub(super) async fn ask_nameless(&self, attempt: Attempt<'_>) -> Result<Login, Failure> {
         let is_asked =
             self.0.core.config.security.http_nameless && attempt.caller.protocol == Protocol::Mqtt;
-        let service = self.0.service.as_ref().filter(|_| is_asked);
-        Box::pin(self.ask(service.ok_or(Failure::BadName)?, attempt)).await
+        if !is_asked {
+            return Err(Failure::BadName);
+        }
+
+        let service = self.0.service.as_ref().ok_or(Failure::BadName)?;
+        Box::pin(self.ask(service, attempt)).await
     }
 
     pub(super) async fn ask(
@@ -127,8 +136,8 @@ impl Authenticator {
         service: &Service,
         attempt: Attempt<'_>,
     ) -> Result<Login, Failure> {
-        let answer = service.ask(attempt.request()?, attempt.caller.protocol);
-        let answer = answer.await?;
+        let request = attempt.request()?;
+        let answer = service.ask(request, attempt.caller.protocol).await?;
         if self.has_unusable_override(attempt.caller, &answer) {
             let client_id = &*attempt.caller.client_id;
             let reason = "clientid_override";
@@ -168,7 +177,11 @@ impl Authenticator {
             return Err(Failure::CredentialChanged);
         }
 
-        let client_id = client_id.filter(|_| self.0.core.config.security.http_nameless);
+        let client_id = if self.0.core.config.security.http_nameless {
+            client_id
+        } else {
+            None
+        };
         if client_id
             .as_deref()
             .is_some_and(|id| id.contains(char::is_control))

@@ -183,10 +183,12 @@ impl Key {
 /// Decodes a base64url member. Also accepts the padding and the alphabet of plain base64, which
 /// some issuers write.
 fn bytes(key: &Value, member: &'static str) -> Result<Vec<u8>, KeyError> {
-    let text = key[member].as_str().filter(|text| !text.is_empty());
-    let text = text.map(|text| text.replace('+', "-").replace('/', "_"));
-    let bytes = text.and_then(|text| URL_SAFE_PAD_INDIFFERENT.decode(text).ok());
-    bytes.ok_or(KeyError::NotBase64(member))
+    key[member]
+        .as_str()
+        .filter(|text| !text.is_empty())
+        .map(|text| text.replace('+', "-").replace('/', "_"))
+        .and_then(|text| URL_SAFE_PAD_INDIFFERENT.decode(text).ok())
+        .ok_or(KeyError::NotBase64(member))
 }
 
 /// Decodes an integer member, without the leading zeros that some issuers write.
@@ -198,8 +200,7 @@ fn integer(key: &Value, member: &'static str) -> Result<Vec<u8>, KeyError> {
 /// Decodes a coordinate of `size` bytes, and restores the leading zeros that some issuers omit.
 fn coordinate(key: &Value, member: &'static str, size: usize) -> Result<Vec<u8>, KeyError> {
     let digits = integer(key, member)?;
-    let zeros = size.checked_sub(digits.len());
-    let zeros = zeros.ok_or(KeyError::Size {
+    let zeros = size.checked_sub(digits.len()).ok_or(KeyError::Size {
         member,
         bytes: size,
     })?;

@@ -48,8 +48,9 @@ fn object(part: &str) -> Option<Value> {
 
 impl<'a> Jwt<'a> {
     pub(super) fn parse(token: &'a [u8]) -> Option<Self> {
-        let token = std::str::from_utf8(token).ok();
-        let token = token.filter(|token| token.len() <= TOKEN_BYTES_MAX)?;
+        let token = std::str::from_utf8(token)
+            .ok()
+            .filter(|token| token.len() <= TOKEN_BYTES_MAX)?;
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         Some(Self {
@@ -89,8 +90,10 @@ impl<'a> Jwt<'a> {
     }
 
     pub(super) fn verify_signature(&self, keys: &KeySet) -> Result<(), Failure> {
-        let algorithm = self.header["alg"].as_str().and_then(Algorithm::from_name);
-        let algorithm = algorithm.ok_or(Failure::BadAlgorithm)?;
+        let algorithm = self.header["alg"]
+            .as_str()
+            .and_then(Algorithm::from_name)
+            .ok_or(Failure::BadAlgorithm)?;
         let id = self
             .header
             .get("kid")

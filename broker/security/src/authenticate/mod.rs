@@ -194,7 +194,10 @@ impl Authenticator {
             passwords: Passwords::new(core, &secrets.bootstrap_password),
             queue: start_queue(core)?,
             tokens: secrets.tokens,
-            service: (secrets.service.map(|post| Service::start(core, post))).transpose()?,
+            service: secrets
+                .service
+                .map(|post| Service::start(core, post))
+                .transpose()?,
             service_files: secrets.service_files,
             has_logged_literal_allow: AtomicBool::new(false),
         })))
@@ -328,11 +331,11 @@ impl Authenticator {
         let config = &self.0.core.config.security;
         let [acl, roles] = [&config.jwt_acl_claim, &config.jwt_roles_claim];
         let [acl, roles] = [acl, roles].map(|claim| token.claim(claim.as_deref()));
-        let rights = rights::parse(acl, roles, token.claim(Some("client_attrs")));
-        let rights = rights.and_then(|rights| {
-            rights::check_prefixes(&rights, &self.0.core.config).map(|()| rights)
-        });
-        let rights = rights.map_err(|error| {
+        let parsed =
+            rights::parse(acl, roles, token.claim(Some("client_attrs"))).and_then(|rights| {
+                rights::check_prefixes(&rights, &self.0.core.config).map(|()| rights)
+            });
+        let rights = parsed.map_err(|error| {
             let client_id = &*caller.client_id;
             let reason = "token_rights";
             tracing::warn!(client_id, reason, %error, "the rights of a token are not understood");

@@ -223,8 +223,10 @@ impl Authenticator {
         let name = check.name.to_owned();
         let password = Zeroizing::new(check.password.to_vec());
         let offset = user.map(|user| user.offset);
-        let credentials = user.map(|user| user.record.credentials.clone());
-        let credentials = credentials.unwrap_or_default();
+        let credentials = user
+            .map(|user| user.record.credentials.clone())
+            .unwrap_or_default();
+
         let logins = self.0.clone();
         let work = move || {
             let present = offset.and_then(|_| logins.users.stored(&name));
@@ -236,9 +238,12 @@ impl Authenticator {
             // An earlier attempt may have been hashed while this one waited.
             let is_known = present.is_some_and(|user| remembers(&user, &tag));
             let is_right = is_known || credentials.matches(&password);
-            let Some(offset) = offset.filter(|_| is_right) else {
-                logins.queue.note_failure(address);
-                return Hashed::Wrong;
+            let offset = match offset {
+                Some(offset) if is_right => offset,
+                _ => {
+                    logins.queue.note_failure(address);
+                    return Hashed::Wrong;
+                }
             };
 
             logins.users.remember(&name, offset, tag);

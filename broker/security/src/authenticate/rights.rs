@@ -96,7 +96,10 @@ enum RuleActions {
 /// Rejects rules that name an EMQX prefix. Such a rule could never match, because topics are
 /// checked without the prefix.
 pub(super) fn check_prefixes(rights: &LoginRights, config: &Config) -> Result<(), RightsError> {
-    let mut levels = (rights.rules.iter()).map(|rule| topic::split_first_level(&rule.topic).0);
+    let mut levels = rights
+        .rules
+        .iter()
+        .map(|rule| topic::split_first_level(&rule.topic).0);
     match levels.find(|level| config.mqtt.emqx_topics && EMQX_PREFIXES.contains(level)) {
         Some(level) => Err(RightsError::EmqxPrefix(level.to_owned())),
         None => Ok(()),
@@ -135,8 +138,11 @@ pub(crate) fn parse(
         return Err(RightsError::FilledTopicTooLong);
     }
 
-    let roles = texts(roles).ok_or(RightsError::RolesType)?;
-    let roles = roles.into_iter().map(str::to_owned).collect();
+    let roles = texts(roles)
+        .ok_or(RightsError::RolesType)?
+        .into_iter()
+        .map(str::to_owned)
+        .collect();
     Ok(LoginRights {
         roles: check_roles(roles).map_err(|error| RightsError::Roles(error.message))?,
         rules,
@@ -240,8 +246,10 @@ fn rule(value: &Value) -> Result<Vec<LoginRule>, RuleError> {
         return Err(RuleError::UnknownKey);
     }
 
-    let action = value["action"].as_str().and_then(actions);
-    let action = action.ok_or(RuleError::Action)?;
+    let action = value["action"]
+        .as_str()
+        .and_then(actions)
+        .ok_or(RuleError::Action)?;
     let topics = match (&value["topic"], &value["topics"]) {
         (Value::String(text), Value::Null) => Some(vec![text.as_str()]),
         (Value::Null, list @ Value::Array(_)) => texts(list),

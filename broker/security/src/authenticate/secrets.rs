@@ -136,8 +136,10 @@ pub(super) async fn jwt_secret(
 pub(super) async fn read_file(env: &Env, path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
     let fs = env.fs.clone();
     let path = path.to_owned();
-    let read = env.blocking("read secret", move || fs.read(&path, FILE_BYTES_MAX));
-    let read = read.await.ok_or(SecretError::ShuttingDown)?;
+    let read = env
+        .blocking("read secret", move || fs.read(&path, FILE_BYTES_MAX))
+        .await
+        .ok_or(SecretError::ShuttingDown)?;
     Ok(Zeroizing::new(read?))
 }
 
@@ -147,8 +149,9 @@ pub(super) fn without_bom(file: &[u8]) -> &[u8] {
 
 fn first_line(file: &[u8]) -> Result<Zeroizing<Vec<u8>>, SecretError> {
     let mut lines = without_bom(file).split(|byte| *byte == b'\n');
-    let line = lines.next().unwrap_or_default();
-    let line = line.strip_suffix(b"\r").unwrap_or(line);
+    let raw_line = lines.next().unwrap_or_default();
+    let line = raw_line.strip_suffix(b"\r").unwrap_or(raw_line);
+
     if line.trim_ascii().is_empty() {
         Err(SecretError::EmptyLine)
     } else if line.len() > PASSWORD_BYTES_MAX {

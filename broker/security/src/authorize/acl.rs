@@ -64,7 +64,9 @@ impl AclFilter {
             host == acl.host || address(host).is_some_and(|ip| Some(ip) == address(&acl.host))
         };
 
-        (self.principal.as_ref()).is_none_or(|principal| *principal == acl.principal)
+        self.principal
+            .as_ref()
+            .is_none_or(|principal| *principal == acl.principal)
             && self.resource.is_none_or(|kind| kind == acl.resource)
             && self.operation.is_none_or(|one| one == acl.operation)
             && self.permission.is_none_or(|one| one == acl.permission)
@@ -81,8 +83,11 @@ impl AclFilter {
     ) -> impl Iterator<Item = &'a Arc<Acl>> {
         let principal = self.principal.as_ref();
         let resource = principal.and(self.resource);
-        let name = resource.and(self.name.as_ref());
-        let name = name.filter(|_| self.pattern != PatternFilter::Match);
+        let name = match resource {
+            Some(_) if self.pattern != PatternFilter::Match => self.name.as_ref(),
+            _ => None,
+        };
+
         // The remaining fields are set to the lowest values.
         let first = Arc::new(Acl {
             principal: principal.cloned().unwrap_or_default(),
@@ -94,12 +99,14 @@ impl AclFilter {
             permission: Permission::Deny,
         });
 
-        let from_first = state.acls.range::<_, Arc<Acl>>(first..);
-        from_first.take_while(move |acl| {
-            principal.is_none_or(|principal| *principal == acl.principal)
-                && resource.is_none_or(|kind| kind == acl.resource)
-                && name.is_none_or(|name| *name == acl.name)
-        })
+        state
+            .acls
+            .range::<_, Arc<Acl>>(first..)
+            .take_while(move |acl| {
+                principal.is_none_or(|principal| *principal == acl.principal)
+                    && resource.is_none_or(|kind| kind == acl.resource)
+                    && name.is_none_or(|name| *name == acl.name)
+            })
     }
 }
 
@@ -184,8 +191,9 @@ pub(super) fn validate_topic_name(acl: &Acl) -> Result<(), AdminError> {
 }
 
 fn validate_principal(principal: &str) -> Result<(), AdminError> {
-    let role = principal.strip_prefix(ROLE_PREFIX);
-    let role = role.filter(|name| *name != WILDCARD);
+    let role = principal
+        .strip_prefix(ROLE_PREFIX)
+        .filter(|name| *name != WILDCARD);
     match principal.strip_prefix(USER_PREFIX).or(role) {
         None | Some("") => Err(invalid(
             "the principal must be User:NAME, User:* or Role:NAME",

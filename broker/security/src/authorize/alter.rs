@@ -115,10 +115,12 @@ impl Authorizer {
             let mut count = 0;
             let mut matched = Vec::new();
             for filter in filters {
-                let candidates = filter.candidates(&image.security);
-                let candidates = candidates.inspect(|_| examined += 1);
-                let selected = candidates.filter(|acl| filter.matches(acl));
-                let selected: Vec<_> = selected.cloned().collect();
+                let selected: Vec<_> = filter
+                    .candidates(&image.security)
+                    .inspect(|_| examined += 1)
+                    .filter(|acl| filter.matches(acl))
+                    .cloned()
+                    .collect();
                 count += selected.len();
                 if examined > EXAMINED_MAX || count > MATCHED_MAX {
                     return Err(invalid(format!(

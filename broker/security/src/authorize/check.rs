@@ -118,13 +118,15 @@ impl Authorizer {
                 Decision::of(rights.share(group, filter, ANY_QOS))
             }
             Some(ParsedFilter::Plain(name)) if topic::is_legal_name(name) => {
-                let birth = mapping::sparkplug::birth_of(name);
-                let birth = birth.filter(|_| !rights.denies(Operation::Read, name));
-                let name = birth.unwrap_or(name);
+                let name = match mapping::sparkplug::birth_of(name) {
+                    Some(birth) if !rights.denies(Operation::Read, name) => birth,
+                    _ => name,
+                };
                 let is_stored = topic::split_first_level(name).0 != SYS
                     || self.0.state.load().routing.is_presence(name);
-                let stored_in = is_stored.then(|| self.stored_in(name));
-                let stored_in = stored_in.as_deref();
+                let kafka_topic = is_stored.then(|| self.stored_in(name));
+                let stored_in = kafka_topic.as_deref();
+
                 match stored_in.and_then(|stored_in| self.access(stored_in)) {
                     Some(access) if !mapping::is_readable(access) => {
                         Decision::denied("mqtt.access of its Kafka topic does not allow reading")

@@ -150,7 +150,10 @@ impl Rights {
 
 /// The topics that a filter Deny closes: `*` for all, `%u` for the one with each user's name.
 pub(super) fn topics_closed_by(routing: &Routing, acl: &Acl) -> Vec<String> {
-    let Some(text) = acl::filter_of(acl).filter(|_| acl.permission == Deny) else {
+    if acl.permission != Deny {
+        return Vec::new();
+    }
+    let Some(text) = acl::filter_of(acl) else {
         return Vec::new();
     };
 
@@ -183,8 +186,9 @@ pub(super) fn topics_closed_by(routing: &Routing, acl: &Acl) -> Vec<String> {
 
     let rest = routing.overflowing_rest(level);
     let overflows = rest.is_some_and(|rest| filter::overlaps(&denied, &format!("{level}/{rest}")));
-    let own = has_own_topic_name(level).then_some(level);
-    let own = own.or_else(|| routing.is_presence(level).then_some(PRESENCE_TOPIC));
+    let own = has_own_topic_name(level)
+        .then_some(level)
+        .or_else(|| routing.is_presence(level).then_some(PRESENCE_TOPIC));
     let closed = own.into_iter().chain(overflows.then_some(OVERFLOW_TOPIC));
     with_routed(routing, closed, &denied)
 }

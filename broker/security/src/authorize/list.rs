@@ -304,7 +304,10 @@ impl List {
             entry.is_allow
                 && entry.has_literal_level
                 && entry.subscriptions != 0
-                && (entry.filter.as_deref()).is_some_and(|own| filter::covers(own, asked))
+                && entry
+                    .filter
+                    .as_deref()
+                    .is_some_and(|own| filter::covers(own, asked))
         })
     }
 
@@ -344,8 +347,10 @@ impl List {
             }
 
             // An exact allow of one topic is also a part of a wider filter.
-            let own = entry.filter.as_deref();
-            let own = own.filter(|own| !entry.is_exact || !own.contains(['+', '#']));
+            let own = entry
+                .filter
+                .as_deref()
+                .filter(|own| !entry.is_exact || !own.contains(['+', '#']));
             if let Some(part) = own.and_then(|own| filter::intersection(asked, own)) {
                 bytes += part.len();
                 filters.push(part);

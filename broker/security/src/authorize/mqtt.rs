@@ -53,7 +53,9 @@ impl MqttRights {
     pub(super) fn new(version: u64, rights: Rights, routing: Arc<Routing>) -> Self {
         Self {
             version,
-            list: (rights.list(rights.subject().client_id.as_deref())).map(Arc::new),
+            list: rights
+                .list(rights.subject().client_id.as_deref())
+                .map(Arc::new),
             publish_kind: PublishKind::UNKNOWN,
             is_source_denied: !routing.metrics_topics.is_empty()
                 && rights.source_denial(&routing).is_some(),
@@ -202,7 +204,9 @@ impl MqttRights {
         let denies = |list: &List| list.whole(Read, asked, ANY_QOS).for_any() == Some(false);
         let listed = self.list.as_deref().is_some_and(denies);
         let stored = self.deny_overlapping(asked);
-        (stored.map(Verdict::Rule)).or_else(|| listed.then_some(Verdict::Login(false)))
+        stored
+            .map(Verdict::Rule)
+            .or_else(|| listed.then_some(Verdict::Login(false)))
     }
 
     /// Whether the subject may subscribe to `$share/group/filter`.
@@ -243,7 +247,8 @@ impl MqttRights {
     ) -> Verdict<'_> {
         self.record_by(operation, topic, stored_in, |list| match operation {
             Write => list.publish(topic, self.publish_kind),
-            _ => list.deliver(topic, ANY_QOS).filter(|_| operation == Read),
+            Read => list.deliver(topic, ANY_QOS),
+            _ => None,
         })
     }
 
@@ -312,11 +317,13 @@ impl MqttRights {
             return verdict;
         }
 
-        let rule = first
-            .or_else(|| {
-                on_topic(Allow).filter(|_| levels.0 != SYS || stored_in == Some(PRESENCE_TOPIC))
-            })
-            .or_else(|| on_filter(Allow));
+        let topic_allow = || {
+            if levels.0 == SYS && stored_in != Some(PRESENCE_TOPIC) {
+                return None;
+            }
+            on_topic(Allow)
+        };
+        let rule = first.or_else(topic_allow).or_else(|| on_filter(Allow));
         self.verdict(rule)
     }
 
@@ -354,9 +361,9 @@ impl MqttRights {
 
     /// Finds a stored Deny that covers the whole subscription.
     fn deny_covering(&self, asked: &str) -> Option<&Rule> {
-        let deny = self.filter_rule(Deny, asked, filter::covers);
-        let deny = deny.filter(|deny| self.exception(deny, Read, asked).is_none());
-        deny.or_else(|| self.topic_denies_covering(asked))
+        self.filter_rule(Deny, asked, filter::covers)
+            .filter(|deny| self.exception(deny, Read, asked).is_none())
+            .or_else(|| self.topic_denies_covering(asked))
     }
 
     /// Decides on a subscription by the stored ACLs. Returns the deciding rule, if any, and the
@@ -414,7 +421,8 @@ impl MqttRights {
         }
 
         let group = format!("{FILTER_PREFIX}{name}");
-        let deny = (rights.on(Deny, Read, Group, &group))
+        let deny = rights
+            .on(Deny, Read, Group, &group)
             .or_else(|| self.filter_rule(Deny, asked, filter::overlaps))
             .or_else(|| self.topic_denies_overlapping(asked));
 
@@ -448,12 +456,14 @@ impl MqttRights {
             return None;
         }
 
-        let own = presence::name_of_alias(asked).filter(|own| !own.ends_with('#'));
-        let own = own.as_deref().unwrap_or(presence::NAMES);
+        let own_name = presence::name_of_alias(asked).filter(|own| !own.ends_with('#'));
+        let own = own_name.as_deref().unwrap_or(presence::NAMES);
         let denies = |list: &List| list.whole(Read, own, ANY_QOS).for_any() == Some(false);
         let listed = self.list.as_deref().is_some_and(denies);
         let stored = self.filter_rule(Deny, own, filter::overlaps);
-        (stored.map(Verdict::Rule)).or_else(|| listed.then_some(Verdict::Login(false)))
+        stored
+            .map(Verdict::Rule)
+            .or_else(|| listed.then_some(Verdict::Login(false)))
     }
 
     /// Decides whether every topic of `asked` is readable: one Allow must cover the filter, and no
@@ -463,8 +473,10 @@ impl MqttRights {
             return Verdict::SuperUser;
         }
 
-        let denial = self.deny_overlapping(asked).map(Verdict::Rule);
-        let denial = denial.or_else(|| self.metrics_denial(asked, None));
+        let denial = self
+            .deny_overlapping(asked)
+            .map(Verdict::Rule)
+            .or_else(|| self.metrics_denial(asked, None));
         denial.unwrap_or_else(|| {
             let allow = self.filter_rule(Allow, asked, filter::covers);
             self.verdict(allow.or_else(|| self.topic_allows_covering(asked)))
@@ -474,12 +486,13 @@ impl MqttRights {
     /// Finds a stored Deny against reading some topic of `asked`.
     fn deny_overlapping(&self, asked: &str) -> Option<&Rule> {
         let is_exception = self.has_exceptions
-            && (self.filter_rule(Allow, asked, filter::covers))
+            && self
+                .filter_rule(Allow, asked, filter::covers)
                 .is_some_and(|allow| !allow.is_for_everyone());
 
-        let deny = self.filter_rule(Deny, asked, filter::overlaps);
-        let deny = deny.filter(|deny| !(is_exception && deny.is_for_everyone()));
-        deny.or_else(|| self.topic_denies_overlapping(asked))
+        self.filter_rule(Deny, asked, filter::overlaps)
+            .filter(|deny| !(is_exception && deny.is_for_everyone()))
+            .or_else(|| self.topic_denies_overlapping(asked))
     }
 
     /// Decides on the right to join a shared subscription's group, regardless of the filter.
@@ -514,8 +527,11 @@ impl MqttRights {
 
     /// A rule on the Kafka topic that has the name of `level`.
     fn own_topic_rule(&self, permission: Permission, level: &str) -> Option<&Rule> {
-        let rule = self.topic_rule(permission, level);
-        rule.filter(|_| has_own_topic_name(level))
+        let rule = self.topic_rule(permission, level)?;
+        if !has_own_topic_name(level) {
+            return None;
+        }
+        Some(rule)
     }
 
     /// The Allow on the Kafka topic `name`, unless the topic is also denied.
@@ -546,21 +562,32 @@ impl MqttRights {
             return self.topic_rule(Deny, PRESENCE_TOPIC);
         }
 
-        let mut routes = self.routing.routes_of(asked);
-        let on_route = routes.find_map(|route| self.topic_rule(Deny, &route.topic));
-        on_route.or_else(|| {
-            let on_level = self.topic_deny_overlapping(split_first_level(asked).0);
-            on_level.filter(|_| !self.routing.is_only_routed(asked))
-        })
+        let on_route = self
+            .routing
+            .routes_of(asked)
+            .find_map(|route| self.topic_rule(Deny, &route.topic));
+        if on_route.is_some() {
+            return on_route;
+        }
+
+        let on_level = self.topic_deny_overlapping(split_first_level(asked).0)?;
+        if self.routing.is_only_routed(asked) {
+            return None;
+        }
+        Some(on_level)
     }
 
     /// A topic Allow, if all Kafka topics that publishes to `asked` go to are allowed.
     fn topic_allows_covering(&self, asked: &str) -> Option<&Rule> {
         if self.routing.is_presence(asked) {
             let is_denied = !presence::is_name(asked)
-                && (self.filter_rule(Deny, presence::NAMES, filter::overlaps)).is_some();
-            let allow = self.topic_rule(Allow, PRESENCE_TOPIC);
-            return allow.filter(|_| !is_denied);
+                && self
+                    .filter_rule(Deny, presence::NAMES, filter::overlaps)
+                    .is_some();
+            if is_denied {
+                return None;
+            }
+            return self.topic_rule(Allow, PRESENCE_TOPIC);
         }
 
         let mut allow = match self.routing.route_covering(asked) {
@@ -622,9 +649,12 @@ impl MqttRights {
             });
         }
 
-        let overflows = self.routing.placement(level).publishes_overflow();
-        let overflow = self.topic_rule(Deny, OVERFLOW_TOPIC).filter(|_| overflows);
-        overflow.or_else(|| self.own_topic_rule(Deny, level))
+        if self.routing.placement(level).publishes_overflow()
+            && let Some(deny) = self.topic_rule(Deny, OVERFLOW_TOPIC)
+        {
+            return Some(deny);
+        }
+        self.own_topic_rule(Deny, level)
     }
 
     /// An Allow on the Kafka topic that publishes under the first level go to.
@@ -656,11 +686,14 @@ impl MqttRights {
                     }
             });
         } else if level != SYS {
-            let own = self.open_topic(level).filter(|_| has_own_topic_name(level));
-            let has_overflowed = self.routing.placement(level).has_overflowed();
-            let overflow = self.open_topic(OVERFLOW_TOPIC).filter(|_| has_overflowed);
-            if let Some(allow) = own.or(overflow) {
-                narrowing.add(allow, narrowing.asked);
+            if let Some(own) = self.open_topic(level)
+                && has_own_topic_name(level)
+            {
+                narrowing.add(own, narrowing.asked);
+            } else if self.routing.placement(level).has_overflowed()
+                && let Some(overflow) = self.open_topic(OVERFLOW_TOPIC)
+            {
+                narrowing.add(overflow, narrowing.asked);
             }
         }
     }

@@ -79,12 +79,14 @@ impl NameIndex {
         permission: Permission,
         request: Request,
     ) -> Option<&Rule> {
-        let lengths = self.prefix_lengths.keys();
-        let mut lengths = lengths.take_while(|length| **length <= prefix.len());
-        let prefixed = lengths.find_map(|length| {
-            let rules = self.prefixed.get(prefix.get(..*length)?)?;
-            rules.find(permission, request)
-        });
+        let prefixed = self
+            .prefix_lengths
+            .keys()
+            .take_while(|length| **length <= prefix.len())
+            .find_map(|length| {
+                let rules = self.prefixed.get(prefix.get(..*length)?)?;
+                rules.find(permission, request)
+            });
         prefixed.or_else(|| self.wildcard.find(permission, request))
     }
 

@@ -89,7 +89,10 @@ impl Rights {
             is_super_user,
             is_removed: false,
             is_user_safe: !subject.principal.is_anonymous() && filter::is_safe_value(name),
-            is_client_safe: (subject.client_id.as_deref()).is_some_and(filter::is_safe_value),
+            is_client_safe: subject
+                .client_id
+                .as_deref()
+                .is_some_and(filter::is_safe_value),
             parts: if is_super_user {
                 Box::default()
             } else {
@@ -186,8 +189,10 @@ impl Rights {
         (level, rest): (&str, Option<&str>),
         accept: impl FnMut(&Rule) -> bool,
     ) -> Option<&Rule> {
-        let tries = self.filters(permission);
-        let mut tries = tries.filter(|trie| trie.has(operation)).peekable();
+        let mut tries = self
+            .filters(permission)
+            .filter(|trie| trie.has(operation))
+            .peekable();
         tries.peek()?;
 
         let mut search = Search {

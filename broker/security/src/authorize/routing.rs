@@ -112,12 +112,15 @@ impl Routing {
 
         next.is_full = is_full;
         next.has_presence = image.presence_topic().is_some();
-        next.taken_names = (internal_topics::ALL.iter().map(|declared| declared.name))
+        next.taken_names = internal_topics::ALL
+            .iter()
+            .map(|declared| declared.name)
             .filter(|name| image.topic(name).is_some_and(|topic| !topic.internal))
             .collect();
         next.routes = image.mqtt_routes.clone();
-        let marked = image.sparkplug_metrics.iter();
-        next.metrics_topics = marked
+        next.metrics_topics = image
+            .sparkplug_metrics
+            .iter()
             .filter_map(|id| Some(image.topic_by_id(*id)?.name.clone()))
             .chain(self.configured_metrics_topic.clone())
             .collect();
@@ -160,9 +163,12 @@ impl Routing {
         level: &str,
         access: impl Fn(&Topic) -> MqttAccess,
     ) -> Option<Placement> {
-        let Some(topic) = image.topic(level).filter(|_| has_own_topic_name(level)) else {
-            let overflows = image.routes.get(level)?.target == RouteTarget::Overflow;
-            return (overflows && !self.is_full).then_some(Placement::Overflow);
+        let topic = match image.topic(level) {
+            Some(topic) if has_own_topic_name(level) => topic,
+            _ => {
+                let overflows = image.routes.get(level)?.target == RouteTarget::Overflow;
+                return (overflows && !self.is_full).then_some(Placement::Overflow);
+            }
         };
 
         Some(if access(topic) == MqttAccess::None {

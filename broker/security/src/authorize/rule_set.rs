@@ -39,9 +39,13 @@ impl RuleSet {
     /// Adds an ACL that the set lacks, or removes one that the set has. An invalid ACL, which no
     /// API stores, has no effect.
     pub(super) fn change(&mut self, change: Change, acl: &Arc<Acl>) {
-        let Some(rule) = Rule::new(acl).filter(|_| acl::validate(acl).is_ok()) else {
+        let Some(rule) = Rule::new(acl) else {
             return;
         };
+        if acl::validate(acl).is_err() {
+            return;
+        }
+
         let edit = |rules: &mut PrincipalRules| rules.change(change, &rule);
         if let Some(name) = acl.principal.strip_prefix(USER_PREFIX) {
             self.users.edit(name, edit);

@@ -102,7 +102,9 @@ impl Rights {
             let stored = on_filter.or_else(|| self.topic_deny_on_source(routing, source));
             let denies = |list: &List| list.whole(Read, source, ANY_QOS).for_all() == Some(false);
             let is_listed = list.as_ref().is_some_and(denies);
-            (stored.map(Verdict::Closed)).or_else(|| is_listed.then_some(Verdict::Login(false)))
+            stored
+                .map(Verdict::Closed)
+                .or_else(|| is_listed.then_some(Verdict::Login(false)))
         })
     }
 
@@ -111,10 +113,17 @@ impl Rights {
         let deny = |name: &str| self.on(Deny, Read, Topic, name);
         let (level, _) = split_first_level(source);
         let overflows = routing.placement(level).publishes_overflow();
-        let on_level = deny(level).or_else(|| deny(OVERFLOW_TOPIC).filter(|_| overflows));
-        let on_level = on_level.filter(|_| !routing.is_only_routed(source));
-        let mut routes = routing.routes_of(source);
-        on_level.or_else(|| routes.find_map(|route| deny(&route.topic)))
+        let on_level = match deny(level) {
+            None if overflows => deny(OVERFLOW_TOPIC),
+            on_own_topic => on_own_topic,
+        };
+        if on_level.is_some() && !routing.is_only_routed(source) {
+            return on_level;
+        }
+
+        routing
+            .routes_of(source)
+            .find_map(|route| deny(&route.topic))
     }
 }
 
@@ -158,9 +167,10 @@ impl MqttRights {
 
         // The MQTT topic does not show the sender if the record's key cannot be part of a topic, or
         // if a route may have turned the key into another topic.
-        let key = rest
-            .filter(|_| has_level && routes.is_empty())
-            .unwrap_or("#");
+        let key = match rest {
+            Some(key) if has_level && routes.is_empty() => key,
+            _ => "#",
+        };
         if self.is_allowed_by_name(topic, key) {
             return None;
         }
@@ -176,13 +186,18 @@ impl MqttRights {
         let values = self.rights.values(Allow);
         let names_topic = |allow: &Rule| {
             split_first_level(allow.filter()).0 == topic
-                && (values.resolve(allow.filter()))
+                && values
+                    .resolve(allow.filter())
                     .is_some_and(|allowed| filter::covers(&allowed, &metrics))
         };
 
         let levels = (topic, Some(key));
         let stored = self.rights.on_filter(Allow, Read, levels, names_topic);
-        stored.is_some() || (self.list.as_ref()).is_some_and(|list| list.reads_by_name(&metrics))
+        stored.is_some()
+            || self
+                .list
+                .as_ref()
+                .is_some_and(|list| list.reads_by_name(&metrics))
     }
 
     /// Returns the denial of Write on the birth, if `topic` is the topic of a certificate.

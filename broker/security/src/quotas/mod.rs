@@ -156,8 +156,11 @@ impl Quotas {
             return Some(Duration::ZERO);
         };
 
-        let bucket = state.buckets.entry((owner, key));
-        let mut bucket = bucket.or_insert_with(|| self.0.new_bucket(key)).lock();
+        let mut bucket = state
+            .buckets
+            .entry((owner, key))
+            .or_insert_with(|| self.0.new_bucket(key))
+            .lock();
         let now = self.0.core.env.now();
         let wait = bucket.charge(per_second, 1.0, now);
         if wait > ACCEPT_WAIT_MAX {

@@ -101,7 +101,7 @@ impl Users {
                 let present = present.ok_or_else(|| missing.clone())?;
                 let is_revoked = credentials.is_empty() && !present.credentials.is_empty();
                 Ok(Some(Record {
-                    id: present.id.filter(|_| !is_revoked),
+                    id: if is_revoked { None } else { present.id },
                     credentials: credentials.clone(),
                     roles: roles.clone().unwrap_or(present.roles),
                 }))

@@ -272,8 +272,10 @@ fn decode(
     text: &str,
     allowed: RangeInclusive<usize>,
 ) -> Result<Vec<u8>, HashError> {
-    let bytes = STANDARD_PAD_INDIFFERENT.decode(text).ok();
-    let bytes = bytes.filter(|bytes| allowed.contains(&bytes.len()));
+    let bytes = STANDARD_PAD_INDIFFERENT
+        .decode(text)
+        .ok()
+        .filter(|bytes| allowed.contains(&bytes.len()));
     bytes.ok_or_else(|| match allowed.into_inner() {
         (min, max) if min == max => HashError::Base64Of { what, bytes: min },
         (min, max) => HashError::Base64Between { what, min, max },

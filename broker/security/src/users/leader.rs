@@ -201,8 +201,10 @@ impl WriterTask {
             self.written = end;
         }
 
-        let stored = stored.into_iter();
-        Ok(stored.map(|stored| Response { end, stored }).collect())
+        Ok(stored
+            .into_iter()
+            .map(|stored| Response { end, stored })
+            .collect())
     }
 
     /// The end of the log, including uncommitted records. Fails if an append here could not be

@@ -212,8 +212,11 @@ impl Service {
         });
         let asked = async {
             let wait = limit.mul_f64(WAIT_TIME_SHARE);
-            let turn = core.env.timeout(wait, self.turn(request.len())).await;
-            let turn = turn.unwrap_or(Err(Failure::ServiceSlow))?;
+            let turn = core
+                .env
+                .timeout(wait, self.turn(request.len()))
+                .await
+                .unwrap_or(Err(Failure::ServiceSlow))?;
             if let Some(answer) = self.cached(&key) {
                 return Ok(answer);
             }
@@ -228,13 +231,19 @@ impl Service {
                 Some(answer)
             };
             let call = core.stop.clone().run_until_cancelled_owned(call);
-            let answer = core.env.start("login service", call).await;
-            let answer = answer.ok().flatten().flatten();
-            answer.ok_or(Failure::ServiceFailed)
+            core.env
+                .start("login service", call)
+                .await
+                .ok()
+                .flatten()
+                .flatten()
+                .ok_or(Failure::ServiceFailed)
         };
 
-        let answer = core.env.timeout(limit.mul_f64(LOGIN_TIME_SHARE), asked);
-        answer.await.unwrap_or(Err(Failure::ServiceSlow))
+        core.env
+            .timeout(limit.mul_f64(LOGIN_TIME_SHARE), asked)
+            .await
+            .unwrap_or(Err(Failure::ServiceSlow))
     }
 
     /// Makes one call that neither reads nor fills the cache.
@@ -246,8 +255,13 @@ impl Service {
 
     async fn turn(&self, request_bytes: usize) -> Result<OwnedSemaphorePermit, Failure> {
         let cost = request_bytes.max(WAITING_BYTES_MAX / WAITING_MAX);
-        let room = (self.0.room).try_acquire_many(u32::try_from(cost).unwrap_or(u32::MAX));
-        let _room = room.map_err(|_| Failure::QueueFull)?;
+        let permits = u32::try_from(cost).unwrap_or(u32::MAX);
+        let _room = self
+            .0
+            .room
+            .try_acquire_many(permits)
+            .map_err(|_| Failure::QueueFull)?;
+
         self.0.metrics.waiting.inc();
         let _waiting = Waiting(&self.0.metrics.waiting);
         let turn = self.0.calls.clone().acquire_owned().await;
@@ -260,10 +274,12 @@ impl Service {
         let config = &core.config.security;
         let began = core.env.now();
         let timeout = Duration::from_millis(config.http_timeout_ms);
-        let response = core.env.timeout(timeout, (self.0.post)(request)).await;
-        let failure = if response.is_ok() { "error" } else { "timeout" };
-        let response = response.map_err(|_| ServiceError::TimedOut(timeout));
-        let response = response.and_then(|posted| posted.map_err(ServiceError::Request));
+        let outcome = core.env.timeout(timeout, (self.0.post)(request)).await;
+        let failure = if outcome.is_ok() { "error" } else { "timeout" };
+
+        let response = outcome
+            .map_err(|_| ServiceError::TimedOut(timeout))
+            .and_then(|posted| posted.map_err(ServiceError::Request));
         let answer = response.and_then(|(status, body)| {
             let answer = Answer::parse(config.http_response, status, &body)
                 .map_err(ServiceError::Response)?;
