@@ -84,10 +84,12 @@ impl LoginRights {
             self.denies_rest,
             self.is_of_service,
         ]));
+
         writer.varint(self.roles.len() as u64);
         for role in &self.roles {
             writer.text(role);
         }
+
         writer.varint(self.rules.len() as u64);
         for rule in &self.rules {
             let flags = [
@@ -102,6 +104,7 @@ impl LoginRights {
             });
             writer.text(&rule.topic);
         }
+
         writer.finish()
     }
 
@@ -109,6 +112,7 @@ impl LoginRights {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         let [allows_all, denies_rest, is_of_service] = unpack(reader.u8()?)?;
+
         let roles = reader.list(|r| r.text().map(str::to_owned))?;
         let rules = reader.list(|r| {
             let [is_allow, on_publish, on_subscribe, is_exact] = unpack(r.u8()?)?;
@@ -122,6 +126,7 @@ impl LoginRights {
                 topic: r.text()?.to_owned(),
             })
         })?;
+
         reader.rest().is_empty().then_some(Self {
             roles,
             rules,

@@ -77,6 +77,7 @@ fn compile(settings: &TopicSchema, version: &SchemaVersion) -> Result<CompiledVe
             FrameMark::new(prefix.len()).ok_or("the message is nested too deeply to frame")?;
         frame = Some((prefix, mark));
     }
+
     Ok(CompiledVersion {
         id: version.id,
         has_empty_message: settings.format == SchemaFormat::Protobuf && schema.check(&[]).is_ok(),

@@ -126,6 +126,7 @@ impl ClusterAdmin {
             let message = format!("broker {id} is alive: stop it first");
             return Err(TopicError::new(ErrorCode::InvalidRequest, message));
         }
+
         let later = |error: ProposeError| match &error {
             // Kafka's clients retry this request after REQUEST_TIMED_OUT.
             ProposeError::Unavailable(_) => {
@@ -142,6 +143,7 @@ impl ClusterAdmin {
             metadata.propose(command).await.map_err(later)?;
             tracing::warn!(broker = %id, "broker unregistered; data with no other replica is lost");
         }
+
         metadata.remove_node(id).await.map_err(later)
     }
 

@@ -43,17 +43,21 @@ pub fn replicas_of(image: &Image, topic: &Topic, index: usize) -> Vec<BrokerId> 
     let Some(record) = topic.partitions.get(index) else {
         return Vec::new();
     };
+
     let open = record.active().map(|open| open.replicas.clone());
     let mut replicas = open.unwrap_or_default();
     let wanted = record.replication_factor(topic);
+
     if let Some(reassignment) = Reassignment::of(record) {
         replicas.retain(|id| !reassignment.replicas.contains(id));
         return [reassignment.replicas, replicas].concat();
     }
+
     let assigned = record.assigned();
     if !assigned.is_empty() && replicas.iter().all(|id| assigned.contains(id)) {
         return assigned.to_vec();
     }
+
     if replicas.len() < wanted {
         let others = data_brokers(image)
             .filter(|broker| broker.stays())
@@ -63,6 +67,7 @@ pub fn replicas_of(image: &Image, topic: &Topic, index: usize) -> Vec<BrokerId> 
         others.truncate(wanted - replicas.len());
         replicas.extend(others);
     }
+
     if replicas.len() > 1 {
         let id = PartitionId {
             topic: topic.id,
@@ -71,6 +76,7 @@ pub fn replicas_of(image: &Image, topic: &Topic, index: usize) -> Vec<BrokerId> 
         let preferred = placement::preferred_leader(id, record, &replicas);
         replicas.sort_by_key(|replica| Some(*replica) != preferred);
     }
+
     replicas
 }
 
@@ -101,6 +107,7 @@ fn transfer(image: &Image, id: PartitionId) -> Result<(BrokerId, BrokerId), Topi
     if leader == preferred {
         return Err(ErrorCode::ElectionNotNeeded.into());
     }
+
     let broker = image.brokers.get(&preferred);
     let is_healthy = broker.is_some_and(|broker| broker.is_available() && !broker.has_fault());
     if !is_healthy
@@ -115,6 +122,7 @@ fn transfer(image: &Image, id: PartitionId) -> Result<(BrokerId, BrokerId), Topi
         let why = "the partition has fewer in-sync replicas than min.insync.replicas";
         return Err(unavailable(why.to_owned()));
     }
+
     Ok((leader, preferred))
 }
 
@@ -205,6 +213,7 @@ impl ClusterAdmin {
         give_up: impl Future<Output = ()>,
     ) -> Result<Outcomes, TopicError> {
         check_upgraded(&self.node.image(), "leader election")?;
+
         let mut outcomes = Outcomes::new();
         let elect = async {
             match election {
@@ -217,10 +226,12 @@ impl ClusterAdmin {
             () = Box::pin(elect) => {}
             () = give_up => {}
         }
+
         let count = outcomes.values().filter(|outcome| outcome.is_ok()).count();
         if count > 0 {
             tracing::info!(?election, count, "partition leaders elected on request");
         }
+
         for id in partitions {
             let outcome = outcomes.entry(*id);
             outcome.or_insert_with(|| Err(ErrorCode::RequestTimedOut.into()));

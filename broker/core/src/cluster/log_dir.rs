@@ -38,6 +38,7 @@ impl ClusterAdmin {
                 let held = segments.filter(|segment| segment.held);
                 (partition.id(), held.map(|segment| segment.bytes).sum())
             });
+
         LogDir {
             path: path.display().to_string(),
             space,

@@ -52,6 +52,7 @@ pub(super) fn describe_here(admin: &ClusterAdmin) -> Option<Quorum> {
     let leader = status
         .leader
         .filter(|leader| *leader == admin.node.node_id())?;
+
     let now = admin.node.env.host_wall_ms();
     let replicas = status.members.into_iter().map(|member| {
         let is_leader = member.node == leader;
@@ -66,6 +67,7 @@ pub(super) fn describe_here(admin: &ClusterAdmin) -> Option<Quorum> {
             caught_up_ms: is_leader.then_some(now).or(member.contact.caught_up_ms),
         }
     });
+
     Some(Quorum {
         leader,
         term: status.term,

@@ -33,6 +33,7 @@ pub(super) async fn begin(
             Err(error) => drop(outcomes.insert(id, Err(error))),
         }
     }
+
     let waits = all_waits(&image, &elected);
     for (id, (broker, other)) in blocked(&waits, &elected) {
         elected.remove(&id);
@@ -43,6 +44,7 @@ pub(super) async fn begin(
         );
         outcomes.insert(id, Err(unavailable(why)));
     }
+
     let waiting = || elected.iter().filter_map(|id| Some((*id, waits.get(id)?)));
     let lost: BTreeSet<Member> = waiting()
         .flat_map(|(_, members)| members)

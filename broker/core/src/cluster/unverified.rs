@@ -32,6 +32,7 @@ pub(crate) fn describe_wait(image: &Image) -> Option<String> {
     if !brokers.any(|broker| broker.fenced && !broker.removed) {
         return None;
     }
+
     let mut partitions = 0;
     let mut awaited = BTreeSet::new();
     for segment in image
@@ -44,6 +45,7 @@ pub(crate) fn describe_wait(image: &Image) -> Option<String> {
             awaited.extend(offline);
         }
     }
+
     let nodes: Vec<String> = awaited.iter().map(|id| format!("node {id}")).collect();
     (partitions > 0).then(|| {
         format!(

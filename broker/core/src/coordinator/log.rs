@@ -189,6 +189,7 @@ impl StateLog for InternalTopic {
             if in_sync < needed {
                 return Err(ErrorCode::NotEnoughReplicas);
             }
+
             let ack = Ack::Durable;
             let append = match batch {
                 Batch::Plain(records) => self.append_of(&records, ack),
@@ -200,6 +201,7 @@ impl StateLog for InternalTopic {
                 },
                 Batch::Marker(marker) => marker.append(self.core.env.wall_ms()),
             };
+
             let partition = self.core.writable_partition(id)?;
             let ticket = partition.append(append).await;
             let ticket = ticket.map_err(|error| code_of(&error))?;

@@ -325,6 +325,7 @@ impl InternalTopic {
         if from >= end {
             return Ok(None);
         }
+
         let reader = self.core.reader_when_open(id).await.map_err(failed)?;
         let notify = Arc::new(Notify::new());
         let _subscription = reader.subscribe(&notify);
@@ -333,6 +334,7 @@ impl InternalTopic {
                 return Ok(Some(from));
             }
         }
+
         let read = Read {
             from,
             bytes_max: REPLAY_READ_BYTES,

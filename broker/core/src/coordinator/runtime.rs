@@ -71,6 +71,7 @@ pub fn follow_leadership<C: Coordinated>(coordinator: &Arc<C>) {
     let log = &coordinator.runtime().log;
     let mut changes = log.led_changes();
     let standbys = Standbys::new();
+
     let follow = standby::follow(coordinator.clone(), standbys.clone());
     let follow = log.stop().clone().run_until_cancelled_owned(follow);
     let follow = async move {
@@ -92,6 +93,7 @@ pub fn follow_leadership<C: Coordinated>(coordinator: &Arc<C>) {
             if !is_restoring {
                 reconcile(&task, &standbys);
             }
+
             tokio::select! {
                 biased;
                 () = runtime.log.stop().cancelled() => return,
@@ -131,6 +133,7 @@ async fn load<C: Coordinated>(
         return;
     };
     drop(term.appending.write().await);
+
     let partition = runtime.partition_name(&term);
     let mut standby = standbys.take(term.index).await;
     let mut records = 0_u64;
@@ -138,6 +141,7 @@ async fn load<C: Coordinated>(
         while !runtime.log.resumes(term.index, &mut standby.position) && standby.position.next > 0 {
             standby = Standby::default();
         }
+
         let Standby { replayed, position } = &mut standby;
         let mut each = |record: ReplayRecord<'_>| {
             records += 1;

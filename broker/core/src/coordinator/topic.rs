@@ -246,11 +246,13 @@ async fn ensure(core: &Arc<Core>, new: impl Fn() -> NewTopic) -> Result<Arc<Topi
     if core.is_gateway() {
         return Ok(wait_for(core, &name).await);
     }
+
     let seeds = core.config.cluster.seeds.len();
     loop {
         let waited = core.env.now().saturating_sub(began);
         let image = core.image();
         let is_there = image.topic(&name).is_some();
+
         // Seeds that only vote on metadata hold no replicas.
         let voters = image
             .brokers
@@ -258,6 +260,7 @@ async fn ensure(core: &Arc<Core>, new: impl Fn() -> NewTopic) -> Result<Arc<Topi
             .filter(|node| !node.roles.serves_clients());
         let expected = seeds.saturating_sub(voters.count()).min(REPLICAS_USUAL);
         let is_complete = live_brokers(&image).count() >= expected;
+
         if is_there || is_complete || waited >= BROKERS_WAIT {
             match core.ensure_topic(new()).await {
                 Err(error) if error.code == ErrorCode::NotController && waited < METADATA_WAIT => {
@@ -270,6 +273,7 @@ async fn ensure(core: &Arc<Core>, new: impl Fn() -> NewTopic) -> Result<Arc<Topi
                 made => return made,
             }
         }
+
         core.env.sleep(ENSURE_PAUSE).await;
     }
 }

@@ -145,6 +145,7 @@ impl Core {
             let topic_configs =
                 TopicConfigs::new(deps.config.clone(), deps.metadata.clone(), disk_bytes);
             let topic_configs = Arc::new(topic_configs);
+
             let listeners = deps.listeners.into_iter();
             let listeners = listeners.map(|(name, (host, port))| (name, Endpoint { host, port }));
             let replication = Replication::start(ReplicationDeps {
@@ -165,6 +166,7 @@ impl Core {
                 },
             })
             .await?;
+
             let node = Arc::new(LocalNode {
                 env: deps.env,
                 config: deps.config,
@@ -179,6 +181,7 @@ impl Core {
                 stop: CancellationToken::new(),
             });
             let core = Arc::new(Self::assemble(node, topic_configs, tier)?);
+
             crate::cluster::rpc::serve(&core.cluster_admin);
             core.routing.start();
             core.tiering.start();
@@ -205,6 +208,7 @@ impl Core {
             config_admin: config_admin.clone(),
             cluster_admin: cluster_admin.clone(),
         };
+
         let tiering = Arc::new(Tiering::new(node.clone(), partitions.clone(), tier));
         let maintenance = Maintenance::new(node.clone(), partitions.clone(), tiering.clone());
         let routing = Arc::new(Routing::new(
@@ -217,6 +221,7 @@ impl Core {
             partitions: partitions.clone(),
             routing: routing.clone(),
         });
+
         let schemas = Arc::new(SchemaCache::default());
         let produce_path = ProducePath::new(node.clone(), partitions.clone(), schemas.clone())?;
         let fetch_path = FetchPath {
@@ -227,6 +232,7 @@ impl Core {
             gateway: gateway.clone(),
             late_reads: LateReads::default(),
         };
+
         Ok(Self {
             env: node.env.clone(),
             config: node.config.clone(),
@@ -317,6 +323,7 @@ impl Core {
             .collect();
         all.sort();
         all.splice(..0, self.tiering.degraded(&image));
+
         if let Some(fault) = self.replication.disk_fault() {
             let text = "other brokers take over this broker's partitions where they can";
             all.insert(0, format!("disk: {}; {text}", fault.name()));
@@ -333,11 +340,13 @@ impl Core {
             let text = "metadata: no leader; fail-overs and metadata changes have stopped";
             all.insert(0, text.to_owned());
         }
+
         let damages = self.log.damages().into_iter();
         all.extend(damages.map(|damage| {
             let name = image.partition_name(damage.partition);
             format!("partition {name}: {damage}")
         }));
+
         all.truncate(DEGRADED_MAX);
         all
     }

@@ -75,6 +75,7 @@ impl GatewayFence {
         let Some(placement) = core.placement(topic, index) else {
             return Ok(None);
         };
+
         let listener = murmur2(origin.listener.as_bytes());
         let client = murmur2(caller.client_id.as_bytes());
         let batch = Admitted {
@@ -82,11 +83,13 @@ impl GatewayFence {
             connection: (origin.gateway, caller.address),
             generation: origin.generation,
         };
+
         let mut verdict = self.try_admit(core, origin, batch, false);
         // The client may know of a new gateway before this broker does.
         if verdict.is_none() && Box::pin(core.newest_image()).await.is_ok() {
             verdict = self.try_admit(core, origin, batch, true);
         }
+
         match verdict {
             Some(true) => Ok(Some(batch)),
             Some(false) | None => Err(ProduceError::with_message(
@@ -109,12 +112,14 @@ impl GatewayFence {
         let record = image.partition(batch.key.0)?;
         let last = writers.last.get(&batch.key).copied();
         let epoch = record.epoch();
+
         // Unless this broker has led throughout, another leader may have stored a batch of another
         // connection.
         let has_seen_all = match last {
             Some(last) => last.epoch == epoch || leads_since(record, core.me(), last.epoch),
             None => !writers.has_forgotten && leads_since(record, core.me(), record.first_epoch),
         };
+
         let seen = last.map_or(0, |last| last.generation);
         let generation = image.gateway_generation.max(batch.generation).max(seen);
         let rival = match last {
@@ -125,6 +130,7 @@ impl GatewayFence {
         if batch.generation < generation && rival >= Some(batch.generation) {
             return Some(false);
         }
+
         let stays = has_seen_all && last.is_some_and(|last| last.connection.0 == origin.gateway);
         if !stays && !core.gateway.is_advertised(origin, batch.key.0) {
             if last.is_some() || !has_seen_all {
@@ -134,10 +140,12 @@ impl GatewayFence {
                 return None;
             }
         }
+
         if last.is_none() && writers.last.len() >= WRITERS_MAX {
             writers.last.clear();
             writers.has_forgotten = true;
         }
+
         let writer = LastWriter {
             connection: batch.connection,
             epoch,

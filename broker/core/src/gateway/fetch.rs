@@ -60,6 +60,7 @@ impl Gateway {
         let open = leader_of(&image, record).and(record.active());
         let leader = open.ok_or(ErrorCode::NotLeaderOrFollower)?.leader_member();
         check_epoch(record, leader, current_leader_epoch)?;
+
         let followed = Followed {
             routing: self.routing.clone(),
             id,

@@ -70,6 +70,7 @@ impl Gateway {
         if !self.node.is_gateway() {
             return None;
         }
+
         let mut gateways = self.node.live_gateways(listener);
         if gateways.is_empty() {
             // Clients discard metadata without brokers, so this gateway, which does respond,
@@ -86,6 +87,7 @@ impl Gateway {
                 fenced: false,
             }));
         }
+
         Some(GatewayView { gateways })
     }
 

@@ -315,6 +315,7 @@ impl FetchPartition {
         if self.is_in_hidden_gap(from, end) {
             return 0;
         }
+
         let here = self.partition.estimate_bytes(from, end);
         if let Some(tier) = &self.record.tier
             && is_only_stored(&self.record, from)
@@ -353,17 +354,20 @@ impl FetchPartition {
         if last_fetched_epoch != LeaderEpoch::NONE {
             self.check_divergence(from, last_fetched_epoch)?;
         }
+
         let partition = match &self.partition {
             FetchSource::Local(partition) => partition,
             FetchSource::Followed(followed) => {
                 return Box::pin(self.read_tail(followed, from, bytes_max, at_least_one)).await;
             }
         };
+
         let end = self.readable_end();
         if from == end && partition.has_failed() {
             // A failed partition gets no more records, so a waiting consumer gets an error.
             return Err(ErrorCode::KafkaStorageError.into());
         }
+
         let read = Read {
             from,
             bytes_max,
@@ -373,6 +377,7 @@ impl FetchPartition {
         if let Some(chunk) = self.read_in_gap(&read) {
             return Ok(Some(chunk));
         }
+
         let read = self.past_deleted_gap(read);
         match self.isolation.read(partition, read).await {
             Ok(chunk) if chunk.next < end && chunk.is_without_records() => Ok(None),

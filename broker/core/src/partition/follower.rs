@@ -28,6 +28,7 @@ fn nearby<'a>(
         .binary_search_by(|segment| segment.base.cmp(&from));
     let place = found.map_or_else(|next| next.checked_sub(1), Some);
     let segment = place.and_then(|place| record.segments.get(place));
+
     let in_sync = open.into_iter().flat_map(|open| image.current(&open.isr));
     let able = in_sync.filter(move |member| {
         // Every broker reads the object store by itself.

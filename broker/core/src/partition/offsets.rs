@@ -136,6 +136,7 @@ impl FetchPath {
         ) {
             self.await_written(&partition).await;
         }
+
         let ends = partition.ends();
         let end = record.shown_end(isolation.end_of(&ends));
         let log_start = ends.log_start.max(record.log_start);
@@ -168,6 +169,7 @@ impl FetchPath {
                 return Ok(boundary(&record, &ends, first.min(end)));
             }
         };
+
         // The ends are read again, because a look-up may find a record that was committed during
         // the look-up.
         let found = found.map_err(|error| read_code(&error))?;
@@ -175,6 +177,7 @@ impl FetchPath {
         let Some((offset, timestamp)) = found.filter(|(offset, _)| *offset < end) else {
             return Ok(FoundOffset::NONE);
         };
+
         let epoch = if is_only_stored(&record, offset) {
             let located = self.tiering.locate_stored(id, offset).await.ok().flatten();
             located.map_or(LeaderEpoch::NONE, |(_, epoch)| epoch)
@@ -222,6 +225,7 @@ impl FetchPath {
         if config.cleanup.compact && !config.cleanup.delete {
             return Err(ErrorCode::PolicyViolation);
         }
+
         let (partition, record) = self.led_partition(topic.get(), index, LeaderEpoch::NONE)?;
         if before == Offset(-1) || before > partition.ends().committed_end {
             self.await_written(&partition).await;
@@ -232,12 +236,14 @@ impl FetchPath {
         } else {
             before
         };
+
         if log_start < Offset::ZERO || log_start > ends.committed_end {
             return Err(ErrorCode::OffsetOutOfRange);
         }
         if log_start <= ends.log_start {
             return Ok(ends.log_start);
         }
+
         if !self
             .partitions
             .release_below(partition.id(), log_start)
@@ -245,6 +251,7 @@ impl FetchPath {
         {
             return Err(ErrorCode::RequestTimedOut);
         }
+
         let name = || self.node.partition_name(partition.id());
         if log_start > ends.synced_end {
             // After a power cut, the log must not end below the log start. Offsets that are
@@ -258,6 +265,7 @@ impl FetchPath {
                 ErrorCode::KafkaStorageError
             })?;
         }
+
         let command = Command::SetLogStart {
             partition: partition.id(),
             log_start,
@@ -270,6 +278,7 @@ impl FetchPath {
                 error => TopicError::from(error).code,
             }
         })?;
+
         partition.set_log_start(log_start).await.map_err(|error| {
             tracing::error!(%error, partition = %name(), "failed to advance log start offset");
             ErrorCode::KafkaStorageError

@@ -64,6 +64,7 @@ impl TopicConfigs {
                 return config.clone();
             }
         }
+
         let config = match &topic.layers {
             Some(layers) if !layers.reset.is_empty() => {
                 let overrides = choices::in_force(layers, &self.defaults()).merged();
@@ -72,11 +73,13 @@ impl TopicConfigs {
             _ => self.resolve(topic.configs.iter(), topic.internal),
         };
         let config = Arc::new(config.enforced());
+
         // A caller with an older image must not leave an older config under a newer version.
         let newest = image.topic_by_id(topic.id);
         if newest.is_some_and(|newest| std::ptr::eq(&**newest, topic)) {
             self.resolved.insert(topic.id, (version, config.clone()));
         }
+
         config
     }
 

@@ -29,8 +29,10 @@ impl FetchPath {
         if commits.is_empty() {
             return BTreeMap::new();
         }
+
         let ids: Vec<PartitionId> = commits.iter().map(|(id, _)| *id).collect();
         let committed_ends = self.committed_ends(ids).await;
+
         let image = self.node.image();
         let moved = commits.into_iter().filter_map(|(id, commit)| {
             let record = image.partition(id)?;

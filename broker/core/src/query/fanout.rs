@@ -124,6 +124,7 @@ pub async fn ask_each<R: Responder>(
             }
         }
     }
+
     Answers {
         answered,
         unreachable,
@@ -170,6 +171,7 @@ async fn call<R: Responder>(
     if node == core.node_id() {
         return Ok(responder.answer(request).await?);
     }
+
     let not_sent = |text: &str| Failure::NotSent(text.to_owned());
     let image = core.image();
     if image.feature_level < FeatureLevel::V2 {
@@ -179,6 +181,7 @@ async fn call<R: Responder>(
     if image.brokers.get(&node).is_some_and(|broker| broker.fenced) {
         return Err(not_sent("node is fenced"));
     }
+
     let access = core.access();
     let access = access.ok_or_else(|| not_sent("this node has no cluster.listen"))?;
     let peers = access.peers();
@@ -189,6 +192,7 @@ async fn call<R: Responder>(
         }
         _ => Error::Unavailable(error.to_string()).into(),
     })?;
+
     let malformed = || Error::Unavailable("malformed response body".to_owned());
     Ok(decode::<Result<_, Error>>(&body).ok_or_else(malformed)??)
 }
@@ -224,6 +228,7 @@ impl<T> Answers<T> {
         if self.unreachable.is_empty() {
             return Err(Error::NotFound(missing.to_owned()));
         }
+
         let nodes = self.unreachable.iter();
         let nodes = nodes.map(|one| format!("node {}: {}", one.node, one.error));
         Err(Error::Unavailable(format!(

@@ -52,6 +52,7 @@ fn items() -> Vec<Item> {
         }),
         ..plain(ack)
     };
+
     let claim = Claim {
         term: 3,
         owner: Member::new(BrokerId(4), Incarnation(5)),
@@ -73,6 +74,7 @@ fn items() -> Vec<Item> {
         attributes: 1,
         timestamp: TimestampMs(2),
     };
+
     vec![
         plain(Ack::None),
         plain(Ack::Written),

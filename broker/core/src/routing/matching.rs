@@ -136,6 +136,7 @@ impl Reader {
         if isolation == Isolation::ReadUncommitted || is_decided() {
             return Ok(chunk);
         }
+
         // The read is repeated from the first hit on, to get the aborted transactions.
         let first = chunk
             .batches
@@ -145,6 +146,7 @@ impl Reader {
         if first.max(from) >= end {
             return Ok(Chunk::empty(end.max(from)));
         }
+
         let read = Read {
             from: first.max(from),
             bytes_max,

@@ -189,12 +189,14 @@ impl Answer {
             stable_end: Offset::ZERO,
         };
         let next = reader.offset()?;
+
         let mut aborted = Vec::new();
         ends.stable_end = ends.committed_end;
         if version == TRANSACTIONS_VERSION {
             ends.stable_end = reader.offset()?;
             aborted = reader.get()?;
         }
+
         let batches = body.slice_ref(reader.rest());
         // Readers expect whole batches.
         let is_whole = Batches::new(batches.clone()).all(|batch| batch.is_ok());

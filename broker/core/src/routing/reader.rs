@@ -68,11 +68,13 @@ impl Routing {
                     .map(|led| Reader::here(self, led)),
             };
         };
+
         if let Some(partition) = &here
             && self.reads_here(id)
         {
             return Ok(Reader::here(self, partition.clone()));
         }
+
         if self.node.image().partition(id).is_none() {
             return Err(ErrorCode::UnknownTopicOrPartition);
         }
@@ -373,6 +375,7 @@ impl Reader {
                 tail.demand_all_until(self.routing.node.env.now() + DEMAND_AFTER_MISS);
             }
         }
+
         if let Some(here) = &self.here {
             // A replica may not yet know of records that the leader has acknowledged and another
             // node has seen.
@@ -382,11 +385,13 @@ impl Reader {
                 return self.routing.read_replica(here, read).await;
             }
         }
+
         let remote = Box::pin(self.routing.read_remote(self.id, read));
         let damage = match remote.await {
             Err(damage @ ReadError::Damaged { .. }) => damage,
             found => return found.map_err(not_held_if_unanswered),
         };
+
         // A copy of a sealed segment may have come since this reader was created.
         let isolation = Isolation::ReadUncommitted;
         let own = Box::pin(
@@ -406,6 +411,7 @@ impl Reader {
         if isolation == Isolation::ReadUncommitted {
             return self.read(read).await;
         }
+
         let end = read.end.min(self.ends().stable_end);
         let read = Read { end, ..read };
         let is_leader =
@@ -416,9 +422,11 @@ impl Reader {
                 .read_replica_isolated(here, read, isolation)
                 .await;
         }
+
         if read.from >= end {
             return Ok(Chunk::empty(read.from));
         }
+
         let found = if self.routing.tiering.tier().is_some()
             && self.routing.tiering.needs_store(self.id, read.from)
         {

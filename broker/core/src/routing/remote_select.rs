@@ -103,6 +103,7 @@ impl SelectRequest {
         {
             return Err(Code::NotReady.with("this node knows other MQTT routes"));
         }
+
         let view = reader.readable_view(self.read.from).await;
         let view = view.ok().flatten().ok_or_else(not_here)?;
         let env = &routing.node.env;
@@ -111,6 +112,7 @@ impl SelectRequest {
             bytes_max: memory.bytes(),
             ..self.read
         };
+
         let selecting = reader.select(view, &self.filters, read, self.isolation);
         match selecting.await {
             Ok(chunk) => {
@@ -138,6 +140,7 @@ impl Reader {
         if image.feature_level < FeatureLevel::V4 {
             return None;
         }
+
         let peers = routing.access()?.peers();
         let question = SelectRequest {
             partition: self.id,
@@ -147,6 +150,7 @@ impl Reader {
             filters: filters.clone(),
         };
         let body = question.encode()?;
+
         for node in candidates(&image, self.id, read.from)? {
             if node == routing.node.node_id() || !is_reachable(&image, node) {
                 continue;
@@ -163,6 +167,7 @@ impl Reader {
                 Err(_) => return None,
             }
         }
+
         None
     }
 }
@@ -177,9 +182,11 @@ fn candidates(image: &Image, id: PartitionId, from: Offset) -> Option<Vec<Broker
         let leader = record.active().filter(|_| from < record.tier_end())?.leader;
         return Some(vec![leader]);
     }
+
     if segment.state == SegmentState::Sealed {
         return Some(holders(image, record, from).collect());
     }
+
     let followers = segment.replicas.iter().copied();
     let followers = followers.filter(|node| *node != segment.leader);
     Some(std::iter::once(segment.leader).chain(followers).collect())

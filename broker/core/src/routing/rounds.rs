@@ -82,11 +82,13 @@ impl Rounds {
         let Some(pacer) = self.pacer.get().filter(|_| publishes > 0) else {
             return;
         };
+
         let mut sample = self.sample.lock();
         *sample.entry(leader).or_default() += publishes;
         if sample.values().sum::<usize>() < SAMPLE_PUBLISHES {
             return;
         }
+
         let leaders = count_leaders(&std::mem::take(&mut *sample));
         pacer.stretch(stretch(&self.node.config, leaders));
         self.is_spread.send_replace(leaders > 1);

@@ -49,6 +49,7 @@ impl BatchSequencer {
         if this <= self.newest {
             return Err(OutOfTurn::Stale);
         }
+
         let chain = match batch.predecessor.map(|number| (this.0, number)) {
             None => Some(AppendChain::default()),
             Some(named) if named > self.newest => return Err(OutOfTurn::Early),

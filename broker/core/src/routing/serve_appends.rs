@@ -115,6 +115,7 @@ impl AppendService {
             Some((routing, appender))
         });
         let (routing, appender) = serving.ok_or_else(stopping)?;
+
         let batch = ForwardedBatch::decode(&body).ok_or_else(malformed)?;
         let id = batch.partition;
         if !routing.partitions.leads(id) {
@@ -122,10 +123,12 @@ impl AppendService {
             // sender retries QoS 0 publishes too.
             return Err(Code::NotLeader.with("this node does not lead the partition"));
         }
+
         // The call's body holds a part of this share already, so the rest is charged without a wait.
         let memory = routing.node.env.memory();
         let mut lease = memory.share(MemoryKind::Forwarded).lease();
         lease.set(batch.items.len() * APPEND_BYTES);
+
         let is_deferrable = batch.items.iter().all(|item| item.ack == Ack::Deferrable);
         let pipeline = self.pipelines.entry((id, from)).or_default().clone();
         let urgent_before = pipeline.urgent_batches.load(Relaxed);
@@ -133,6 +136,7 @@ impl AppendService {
         if !is_deferrable {
             pipeline.urgent_batches.fetch_add(1, Relaxed);
         }
+
         let mut outcomes = outcomes(&routing, appends).await;
         for outcome in &mut outcomes {
             if *outcome == Err(AppendError::NotLeaderUnwritten)
@@ -141,6 +145,7 @@ impl AppendService {
                 *outcome = Err(AppendError::NotLeader);
             }
         }
+
         // The sender settles responses in order, so an urgent successor waits for this one too.
         let is_urgent = pipeline.urgent_batches.load(Relaxed) != urgent_before;
         if !is_urgent && outcomes.iter().all(Result::is_ok) {

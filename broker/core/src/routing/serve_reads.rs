@@ -45,6 +45,7 @@ async fn reply(routing: Weak<Routing>, call: Incoming) -> Reply {
     if let Some(question) = remote_select::SelectRequest::decode(&call.body) {
         return Box::pin(question.answer(&routing)).await;
     }
+
     let question = ReadRequest::decode(&call.body).ok_or_else(malformed)?;
     match question {
         // Only the leader knows which records are acknowledged.
@@ -76,6 +77,7 @@ async fn reply(routing: Weak<Routing>, call: Incoming) -> Reply {
             let held = routing.node.log.partition(partition);
             let partition = held.ok_or_else(not_here)?;
             let bytes_max = bytes_max.min(READ_BYTES_MAX);
+
             // The requester may have tiering off.
             let is_tiered = routing.tiering.is_left_to_store(partition.id(), from);
             // A `read_committed` requester has no producer state with which to complete a remote
@@ -90,6 +92,7 @@ async fn reply(routing: Weak<Routing>, call: Incoming) -> Reply {
                 reads_remotely,
             )
             .await;
+
             match answer {
                 Ok(answer) => Ok(charged(
                     &routing.node.env,
@@ -121,6 +124,7 @@ pub(super) async fn read(
         // transactions.
         ends.stable_end = ends.committed_end;
     }
+
     let memory = reserve_read(&routing.node.env, bytes_max as usize);
     let read = Read {
         from: from.max(ends.log_start),
@@ -132,6 +136,7 @@ pub(super) async fn read(
         // The partition has no readable records at this offset yet.
         return Ok(Answer::empty(ends, read.from));
     }
+
     let chunk = match isolation.read(partition, read).await {
         Err(error) if reads_remotely && is_missing_locally(&error) => {
             let image = routing.node.image();

@@ -72,6 +72,7 @@ pub(super) async fn serve(routing: Weak<Routing>, stream: PeerStream) -> Option<
         has_held: false,
         progress_due: Duration::ZERO,
     };
+
     loop {
         if server.has_held && node.env.now() >= server.progress_due {
             server.send_held().await?;
@@ -108,6 +109,7 @@ impl TailServer {
                 return Some(());
             }
         };
+
         // A repeated request replaces the former one, with its held answer.
         self.requests.remove(&id);
         let Leader::Here(partition) = self.routing.leader(id) else {
@@ -120,6 +122,7 @@ impl TailServer {
             _subscription: partition.subscribe(&self.notify),
             partition,
         };
+
         if request.is_ready() {
             return self.respond(id, request).await;
         }
@@ -140,11 +143,13 @@ impl TailServer {
         if !routing.partitions.leads(id) {
             return self.reject(id).await;
         }
+
         let isolation = Isolation::ReadUncommitted;
         let from = request.from;
         let partition = &request.partition;
         let found = read(routing, partition, from, READ_BYTES_MAX, isolation, false).await;
         let bytes = found.as_ref().map_or(0, |answer| answer.batches.len());
+
         let selection = match (found, request.held.take()) {
             (Ok(answer), Some(mut held)) => {
                 held.add(&self.filter, &answer);
@@ -166,6 +171,7 @@ impl TailServer {
                 };
             }
         };
+
         if selection.may_wait() {
             request.from = selection.next();
             request.held = Some(selection);
@@ -174,6 +180,7 @@ impl TailServer {
         } else {
             self.send(id, selection.finish()).await?;
         }
+
         charge_work(bytes).await;
         Some(())
     }

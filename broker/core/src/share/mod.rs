@@ -213,6 +213,7 @@ impl Ledger {
         if self.available(id, offset).is_none() {
             return false;
         }
+
         self.skip_to(id, offset);
         let Some(partition) = self.partitions.get_mut(&id) else {
             return false;
@@ -225,6 +226,7 @@ impl Ledger {
                 DeliveryHistory::new(1)
             }
         };
+
         let acquired = Acquired {
             member,
             sequence: Some(sequence),
@@ -234,6 +236,7 @@ impl Ledger {
         partition.acquired.insert(single(offset), acquired);
         self.held.insert((member, sequence), (id, offset));
         partition.next = partition.next.max(offset.next());
+
         true
     }
 

@@ -111,6 +111,7 @@ impl Ledger {
             }
             joins
         });
+
         let new = pending.pop_if(|last| last.deliveries == 0 && last.offsets.end == partition.next);
         let next = new.map_or(partition.next, |new| new.offsets.start);
         Some(Snapshot { next, pending })
@@ -236,6 +237,7 @@ impl Ledger {
         let Some(partition) = self.partitions.get_mut(&id) else {
             return 0;
         };
+
         let mut rest = offsets.clone();
         let mut exhausted = 0;
         while let Some((found, mut acquired)) = partition.acquired.pop(&rest) {
@@ -245,6 +247,7 @@ impl Ledger {
                 partition.acquired.insert(found, acquired);
                 continue;
             }
+
             if let Some(sequence) = acquired.sequence {
                 self.held.remove(&(acquired.member, sequence));
             }
@@ -258,6 +261,7 @@ impl Ledger {
                 }
                 other => other == Settlement::Done,
             };
+
             #[cfg(debug_assertions)]
             if !is_done && super::planted::LOSES_RELEASE.take() {
                 continue;
@@ -268,6 +272,7 @@ impl Ledger {
                 partition.released.insert(found, history)
             }
         }
+
         exhausted
     }
 }

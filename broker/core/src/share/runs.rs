@@ -39,6 +39,7 @@ impl<T: Clone + PartialEq> Runs<T> {
         if within.is_empty() {
             return None;
         }
+
         let before = self.0.range(..=within.start).next_back();
         let before = before.filter(|(_, (end, _))| *end > within.start);
         let (start, (end, value)) = before.or_else(|| self.0.range(within.clone()).next())?;

@@ -79,6 +79,7 @@ async fn search(
     let mut listed = listed.map_err(|error| ObjectError::Unavailable(error.to_string()))?;
     let mut packs = listed.remove(&id).unwrap_or_default().objects;
     packs.retain(|key, _| key.kind == Kind::Pack && !named.contains(key));
+
     let mut found = Vec::new();
     for (pack, bytes) in packs.into_iter().rev().take(PACKS_MAX) {
         let read = read_entries(store, pack, bytes, &mut found).await;
@@ -137,6 +138,7 @@ impl PackCopies {
         let record = image.partition(id).ok_or(CopyError::Unlisted)?;
         let sealed = record.segments.iter().find(|sealed| sealed.id == segment);
         let base = sealed.ok_or(CopyError::Unlisted)?.base;
+
         let listed = async {
             match load_manifest(store, record).await? {
                 Some(manifest) => manifest.at(base, store).await,
@@ -150,6 +152,7 @@ impl PackCopies {
             Ok(_) => return Err(CopyError::Unlisted),
             Err(error) => Err(error),
         };
+
         if let Err(ObjectError::Damaged { key, .. }) = &verified {
             tiering.report_tier_damage(*key);
         }
@@ -167,6 +170,7 @@ impl PackCopies {
         let Some(sealed) = record.segments.iter().find(|sealed| sealed.id == segment) else {
             return Ok(Vec::new());
         };
+
         let store = &**tier.store()?;
         Ok(locate(store, id, record, sealed).await?)
     }

@@ -66,16 +66,19 @@ pub(crate) fn describe(image: &Image, topic: &Topic, config: &TopicConfig) -> To
         has_schema: (image.feature_level >= FeatureLevel::V6)
             .then(|| image.schemas.contains_key(&topic.id)),
     };
+
     let mut count = 0;
     details.gaps.retain(|(_, gaps)| {
         count += gaps.skipped.len() + gaps.thinned.len();
         count <= GAPS_MAX
     });
+
     if topic.name == OVERFLOW_TOPIC {
         let levels = image.routes.iter();
         let levels = levels.filter(|(_, route)| route.target == RouteTarget::Overflow);
         details.overflow_levels = levels.map(|(level, _)| level.clone()).collect();
     }
+
     TopicDescription {
         name: topic.name.clone(),
         partitions: i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX),

@@ -88,6 +88,7 @@ pub(super) async fn watch(tiering: Arc<Tiering>, tier: Arc<Tier>) {
     let round = Duration::from_millis(node.config.tier.task_interval_ms);
     let backoff_max = round.min(Duration::from_millis(node.config.tier.retry_backoff_ms_max));
     let backoff_min = BACKOFF_MIN.min(backoff_max);
+
     let rounds = async {
         let mut backoff = backoff_min;
         loop {
@@ -100,6 +101,7 @@ pub(super) async fn watch(tiering: Arc<Tiering>, tier: Arc<Tier>) {
                 backoff = backoff.saturating_mul(2).min(backoff_max);
                 continue;
             }
+
             backoff = backoff_min;
             if node.env.timeout(round, tier.timed.failed()).await.is_ok() {
                 node.env.sleep(backoff_min).await;
@@ -205,6 +207,7 @@ impl Tier {
         if image.tier.store_marked || note.feature_level() > image.feature_level {
             return self.probe().await;
         }
+
         if self.read_marker().await?.is_none() {
             let listed = self.store.list(Key::TOPICS_PREFIX, None).await;
             let objects = listed.map_err(TierDown::Claim)?.objects;
@@ -217,6 +220,7 @@ impl Tier {
             let marker = Marker::new(&image.cluster_id);
             marker.claim(&*self.store).await.map_err(TierDown::Claim)?;
         }
+
         // Another cluster may have written a marker at the same time.
         match self.read_marker().await? {
             Some(marker) if marker.cluster_id == image.cluster_id => {

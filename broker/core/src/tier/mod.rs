@@ -145,6 +145,7 @@ impl Tier {
         if !deps.config.tier.enable {
             return Ok(None);
         }
+
         let metrics = TierMetrics::register(&deps.registry)?;
         let back_end = match &deps.tier_store {
             Some(injected) => injected.clone(),
@@ -152,6 +153,7 @@ impl Tier {
         };
         let timed = TimedStore::new(deps.env.clone(), back_end, metrics.clone());
         let store: Arc<dyn Store> = Arc::new(timed.clone());
+
         Ok(Some(Arc::new(Self {
             reads: StoreReads::start(&deps.env, &deps.config, store.clone(), &metrics),
             env: deps.env.clone(),

@@ -98,11 +98,13 @@ impl Tier {
         if self.is_shared.load(Ordering::Relaxed) {
             return Ok(());
         }
+
         let image = tiering.node.image();
         let mut why = UnsharedStore::NoOtherNode;
         let mut others = live_others(tiering, &image);
         // A gateway may run on the same host as this node, and share the disk.
         others.retain(|node| !node.roles.gateway);
+
         for node in others {
             match ask(tiering, node.id, image.version, Some(key)).await {
                 Ok(()) => {
@@ -117,6 +119,7 @@ impl Tier {
                 }
             }
         }
+
         Err(why)
     }
 }

@@ -58,6 +58,7 @@ pub(super) async fn run(tiering: Arc<Tiering>, tier: Arc<Tier>) {
     if config.scrub_bytes_per_second == 0 {
         return;
     }
+
     let interval = Duration::from_millis(config.scrub_interval_ms);
     env.sleep(START_DELAY.min(interval)).await;
     let mut scrub = Scrub {
@@ -66,6 +67,7 @@ pub(super) async fn run(tiering: Arc<Tiering>, tier: Arc<Tier>) {
         place: None,
         failures: 0,
     };
+
     loop {
         tier.wait_up().await;
         let began = env.now();
@@ -74,6 +76,7 @@ pub(super) async fn run(tiering: Arc<Tiering>, tier: Arc<Tier>) {
         if bytes == 0 {
             env.sleep(round).await;
         }
+
         loop {
             let total = scrub.led().iter().map(|(_, bytes)| bytes).sum();
             let left = pause(config, bytes, total).saturating_sub(env.now() - began);
@@ -125,6 +128,7 @@ impl Scrub {
         let Some((id, from)) = self.next_place() else {
             return Ok(0);
         };
+
         let mut checked = self.check(id, from).await;
         if let Err(first @ ObjectError::Damaged { .. }) = checked.result.clone() {
             // One bad read does not prove corruption, and a newer manifest may have released the
@@ -140,6 +144,7 @@ impl Scrub {
                 return Err(DutyError::Stale);
             }
         }
+
         match checked.result {
             Ok(()) => self.tier.metrics.scrub_bytes.inc_by(checked.bytes),
             Err(ObjectError::Damaged { key, flaw }) => {
@@ -166,6 +171,7 @@ impl Scrub {
                 );
             }
         }
+
         (self.place, self.failures) = (Some((id, checked.next)), 0);
         Ok(checked.bytes)
     }
@@ -177,6 +183,7 @@ impl Scrub {
         let store = &**self.tier.unchecked_store();
         let mut next = END;
         let mut bytes = 0;
+
         let read = async {
             let Some(record) = image.partition(id) else {
                 return Ok(());
@@ -193,6 +200,7 @@ impl Scrub {
             (next, bytes) = (entry.end, entry.bytes);
             verify_pack(&self.tiering.node.env, store, &[entry]).await
         };
+
         let result = read.await;
         ScrubResult {
             next,

@@ -76,6 +76,7 @@ pub(super) async fn refresh_gauges(tiering: Arc<Tiering>, tier: Arc<Tier>) {
         let active = record.active();
         active.is_some_and(|active| active.leader == node.node_id())
     };
+
     let rounds = async {
         let mut labels = BTreeSet::new();
         loop {
@@ -91,11 +92,13 @@ pub(super) async fn refresh_gauges(tiering: Arc<Tiering>, tier: Arc<Tier>) {
                 stale.remove(&topic.name);
                 labels.insert(topic.name.clone());
             }
+
             for name in stale {
                 // The removal fails only for a label that does not exist.
                 let _ = bytes.remove_label_values(&[&name]);
                 let _ = pending.remove_label_values(&[&name]);
             }
+
             tier.metrics.ahead.set(count(tier.uploads.count_ahead()));
             node.env.sleep_until_tick(interval).await;
         }

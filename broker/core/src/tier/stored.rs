@@ -305,6 +305,7 @@ impl Tiering {
             let log_end = end.max(log_start);
             return Err(ReadError::OutOfRange { log_start, log_end });
         }
+
         let is_up = self.tier().is_some_and(|tier| tier.store().is_ok());
         let manifest = record.manifest().filter(|_| is_up && from < end);
         let manifest = manifest.ok_or(UNANSWERED)?;

@@ -103,6 +103,7 @@ impl TopicAdmin {
         let mut partitions = Vec::new();
         // Without a metadata leader, each further proposal would wait for its own timeout.
         let mut unavailable: Option<TopicError> = None;
+
         for change in batch {
             let result = match change {
                 Ok(change) => match unavailable.clone() {
@@ -111,6 +112,7 @@ impl TopicAdmin {
                 },
                 Err(error) => Err(error),
             };
+
             match result {
                 Ok(committed) => {
                     partitions.extend(committed.partitions);
@@ -124,6 +126,7 @@ impl TopicAdmin {
                 }
             }
         }
+
         self.partitions.settled(&partitions).await;
         results
     }

@@ -166,6 +166,7 @@ impl TopicAdmin {
             new.origin != TopicOrigin::Admin
                 && !matches!(name, "cleanup.policy" | "segment.bytes" | "mqtt.access")
         });
+
         if new.replicas == Replicas::Default
             && let Some(min_insync) = usual_min_insync(image, factor)
         {
@@ -179,6 +180,7 @@ impl TopicAdmin {
                 .chosen
                 .insert(REMOTE_STORAGE.to_owned(), "true".to_owned());
         }
+
         if image.feature_level < FeatureLevel::V5 {
             return ConfigLayers::split(layers.merged(), |_, _| false);
         }
@@ -192,6 +194,7 @@ impl TopicAdmin {
         let config = self
             .partitions
             .resolve_topic_config(&new.configs, new.origin == TopicOrigin::Internal);
+
         for attempt in 1.. {
             let image = self.node.image();
             self.check_room(&image, &new, 0)?;
@@ -199,6 +202,7 @@ impl TopicAdmin {
                 let message = "a backup is being restored";
                 return Err(TopicError::new(ErrorCode::LeaderNotAvailable, message));
             }
+
             let factor = self.replication_factor(&image, &new.replicas, new.origin);
             let flush = flush_of(config.flush_policy(usize::try_from(factor).unwrap_or(1)));
             let ConfigLayers { own, chosen, .. } = self.first_configs(&image, &new, factor);
@@ -213,6 +217,7 @@ impl TopicAdmin {
                 leader: self.node.node_id(),
             };
             let command = command.with_choices(chosen, image.feature_level);
+
             match self.node.metadata.propose(command).await {
                 Ok(_) => break,
                 // An earlier attempt with an unknown outcome has created this topic.
@@ -223,9 +228,11 @@ impl TopicAdmin {
                 Err(error) => return Err(error.into()),
             }
         }
+
         if let Replicas::Assigned(assigned) = &new.replicas {
             self.cluster_admin.keep_assigned(id, 0, assigned).await;
         }
+
         let image = self.node.image();
         let topic = image.topic_by_id(id).cloned().ok_or_else(|| {
             TopicError::new(
@@ -294,6 +301,7 @@ impl TopicAdmin {
                 .topic_by_id(id)
                 .ok_or(ErrorCode::UnknownTopicOrPartition)?;
             self.check_cluster_partitions(&image, usize::try_from(total - present).unwrap_or(0))?;
+
             let factor = topic.replication_factor;
             let flush = self.partitions.configured_flush(topic);
             let command = Command::CreatePartitions {
@@ -302,17 +310,20 @@ impl TopicAdmin {
                 expected_count: present,
                 add: self.first_segments(total - present, factor, &replicas, flush)?,
             };
+
             match self.node.metadata.propose(command).await {
                 Ok(_) => break,
                 Err(error) if is_outdated(&error) && attempt < PLACEMENTS_MAX => {}
                 Err(error) => return Err(error.into()),
             }
         }
+
         if let Replicas::Assigned(assigned) = &replicas {
             self.cluster_admin
                 .keep_assigned(id, present, assigned)
                 .await;
         }
+
         let partitions = partition_ids(id, present..total);
         Ok(Committed { topic, partitions })
     }

@@ -56,10 +56,12 @@ impl TopicAdmin {
             }
             Ok(growth)
         };
+
         let checked = requests.into_iter().map(check);
         if validate_only {
             return checked.map(|growth| growth.map(drop)).collect();
         }
+
         let grow = |growth| {
             let admin = self.clone();
             async move { admin.commit_growth(growth).await }
@@ -74,6 +76,7 @@ impl TopicAdmin {
         let image = self.node.image();
         let topic = TopicRef::Name(&request.name).resolve(&image)?;
         let present = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
+
         if topic.is_brokers_own() {
             let message = "cannot change the partition count of an internal topic";
             return Err(TopicError::new(ErrorCode::InvalidPartitions, message));
@@ -85,6 +88,7 @@ impl TopicAdmin {
             return Err(TopicError::new(ErrorCode::InvalidPartitions, message));
         }
         limits::check_topic(total)?;
+
         let factor = topic.replication_factor;
         let replicas = match request.assignments {
             Some(assigned) => {
@@ -107,6 +111,7 @@ impl TopicAdmin {
                 Replicas::Count(factor)
             }
         };
+
         Ok(Growth {
             topic,
             present,

@@ -188,6 +188,7 @@ impl TopicAdmin {
             let errors = denials.map(|code| code.map_or_else(|| error.clone(), Into::into));
             return errors.map(Err).collect();
         }
+
         // The partitions of earlier topics in the request count towards the limit, although the
         // image does not have them yet.
         let mut pending = 0;
@@ -202,10 +203,12 @@ impl TopicAdmin {
             }
             Ok(new)
         };
+
         let checked = requests.into_iter().map(check);
         if validate_only {
             return checked.map(|new| Ok(self.validated(&new?))).collect();
         }
+
         let create = |new: NewTopic| {
             let admin = self.clone();
             async move {

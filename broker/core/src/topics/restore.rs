@@ -151,6 +151,7 @@ impl TopicAdmin {
         let config = self.partitions.resolve_topic_config(&topic.configs, false);
         let flush = flush_of(config.flush_policy(usize::try_from(factor).unwrap_or(1)));
         let count = i32::try_from(histories.len()).unwrap_or(i32::MAX);
+
         let has_level_5 = self.node.image().feature_level >= FeatureLevel::V5;
         topic.layers.take_if(|_| !has_level_5);
         if self.node.image().feature_level < FeatureLevel::V6
@@ -158,6 +159,7 @@ impl TopicAdmin {
         {
             layers.reset.clear();
         }
+
         for attempt in 1.. {
             let segments = self.first_segments(count, factor, &Replicas::Count(factor), flush)?;
             let placed = segments.into_iter().zip(&histories);
@@ -171,6 +173,7 @@ impl TopicAdmin {
                 records_end: has_level_5.then_some(history.records_end),
             });
             topic.partitions = placed.collect();
+
             let command = Command::RestoreTopic {
                 topic: Box::new(topic.clone()),
             };
@@ -181,6 +184,7 @@ impl TopicAdmin {
                 Err(error) => return Err(error.into()),
             }
         }
+
         let created = TopicRef::Id(topic.id).resolve(&self.node.image())?;
         Ok(Committed::whole(created))
     }

@@ -147,6 +147,7 @@ impl AsyncRead for &Channel {
             state.reader = Some(context.waker().clone());
             return Poll::Pending;
         }
+
         while buffer.remaining() > 0
             && let Some(front) = state.inbox.front_mut()
         {
@@ -158,12 +159,14 @@ impl AsyncRead for &Channel {
                 state.inbox.pop_front();
             }
         }
+
         if state.read >= CREDIT_BYTES {
             let bytes = std::mem::take(&mut state.read);
             state.received -= bytes;
             drop(guard);
             self.link.send(wire::credit(self.id, bytes));
         }
+
         Poll::Ready(Ok(()))
     }
 }

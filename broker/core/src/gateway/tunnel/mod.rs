@@ -124,6 +124,7 @@ impl Tunnels {
         if origin.is_none() && caller.login_rights.is_some() {
             return None;
         }
+
         let slot = self.links.lock().entry((to, traffic)).or_default().clone();
         let mut link = slot.lock().await;
         if let Some(channel) = link
@@ -132,6 +133,7 @@ impl Tunnels {
         {
             return Some(channel);
         }
+
         *link = self.connect(to).await;
         link.as_ref()?.open(caller, origin.as_ref())
     }

@@ -95,6 +95,7 @@ pub(super) fn decode(bytes: &Bytes) -> Option<(u64, Message)> {
     let mut reader = Reader::new(bytes);
     let kind = reader.u8()?;
     let channel = reader.u64()?;
+
     let message = match kind {
         OPEN => {
             let mut caller = Caller {
@@ -118,5 +119,6 @@ pub(super) fn decode(bytes: &Bytes) -> Option<(u64, Message)> {
         CLOSE => Message::Close,
         _ => return None,
     };
+
     Some((channel, message))
 }

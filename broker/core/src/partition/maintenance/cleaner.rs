@@ -269,6 +269,7 @@ impl Cleaner {
             .retain(|id, _| self.maintenance.partitions.leads(*id));
         self.postponed.retain(|id, _| known(id));
         self.metrics.uncleanable.set(self.uncleanable.len() as i64);
+
         let mut dirtiest: f64 = 0.0;
         let mut best: Option<Candidate> = None;
         let partitions = &self.maintenance.partitions;
@@ -285,12 +286,14 @@ impl Cleaner {
             if !config.cleanup.compact || topic.is_tiered() {
                 continue;
             }
+
             let time = self.maintenance.node.env.deletion_timeline();
             let mut segments = dated(partition.segments());
             let Some(all) = dirty(&segments, record, &config, &time) else {
                 continue;
             };
             dirtiest = dirtiest.max(all.ratio);
+
             if self.is_postponed(id) {
                 continue;
             }
@@ -300,6 +303,7 @@ impl Cleaner {
             let Some(mut dirty) = dirty(&segments, record, &config, &time) else {
                 continue;
             };
+
             dirty.is_overdue |= partition.has_many_aborted();
             let is_worth_it = dirty.is_overdue || dirty.ratio > config.min_cleanable_dirty_ratio;
             let best_so_far = best.as_ref().map(|best| best.dirty.rank());
@@ -311,6 +315,7 @@ impl Cleaner {
                 });
             }
         }
+
         self.metrics.dirty_ratio_max.set(dirtiest);
         best
     }
@@ -327,6 +332,7 @@ impl Cleaner {
         if !partitions.release_below(partition.id(), dirty.end).await {
             return Ok(false);
         }
+
         let map_bytes = self
             .maintenance
             .node
@@ -345,6 +351,7 @@ impl Cleaner {
             io_bytes_per_second: self.maintenance.cleaner_rate(),
         };
         let mut compaction: Compaction = partition.compact(options).await?;
+
         let mut bytes_in = 0;
         let mut bytes_out = 0;
         loop {
@@ -355,10 +362,12 @@ impl Cleaner {
             else {
                 break;
             };
+
             bytes_in += replacement.old_bytes;
             bytes_out += replacement.bytes;
             self.metrics.bytes_in.inc_by(replacement.old_bytes);
             self.metrics.bytes_out.inc_by(replacement.bytes);
+
             let committed = self
                 .maintenance
                 .commit_replacement(partition, &replacement, &before);
@@ -366,10 +375,12 @@ impl Cleaner {
                 return Ok(false);
             }
         }
+
         if bytes_in == 0 {
             // The compaction cannot make progress until the partition changes.
             return Ok(false);
         }
+
         tracing::info!(
             partition = %self.maintenance.node.partition_name(partition.id()),
             clean_end = compaction.clean_end().0,
@@ -399,6 +410,7 @@ fn dirty(
     time: &Timeline,
 ) -> Option<DirtyRange> {
     let first = first_dirty(record)?;
+
     let mut clean_bytes = 0;
     let mut dirty_bytes = 0;
     let mut end = None;
@@ -461,6 +473,7 @@ impl Maintenance {
             self.propose_replacement(id, done, complete, observed).await
         };
         let committed = committed.await;
+
         if let Err(error) = committed {
             let reason = error.to_string();
             tracing::info!(partition = %self.node.partition_name(id), reason, "compaction aborted");
@@ -468,6 +481,7 @@ impl Maintenance {
             self.node.replication.take_back(id, new.id);
             return false;
         }
+
         match partition.replace_segments(&done.old, new).await {
             Ok(_) => true,
             Err(error) => {

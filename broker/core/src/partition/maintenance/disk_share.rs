@@ -197,6 +197,7 @@ impl DiskShare {
         };
         let budget =
             space.total / 100 * u64::from(maintenance.node.config.mqtt.created_topics_disk_percent);
+
         let mut topics: BTreeMap<TopicId, Vec<Partition>> = BTreeMap::new();
         let is_member = |topic: &Topic| shared_percent(&maintenance.partitions, topic).is_some();
         for partition in maintenance.partitions.led_partitions_of(is_member) {
@@ -206,6 +207,7 @@ impl DiskShare {
                 .push(partition);
         }
         self.thinned.lock().retain(|id, _| topics.contains_key(id));
+
         let sizes: Vec<u64> = topics.values().map(|led| size_of_all(led)).collect();
         let limit = size_limit(sizes.clone(), budget);
         let target = limit - limit / HEADROOM_PART;
@@ -213,10 +215,12 @@ impl DiskShare {
             if size <= limit {
                 continue;
             }
+
             let (left, spared) = self.thin(maintenance, *id, partitions, target).await;
             if left <= limit {
                 continue;
             }
+
             for partition in partitions {
                 // Each partition of a topic keeps the same fraction of its bytes.
                 let kept = u128::from(target + spared) * u128::from(partition.size_bytes());
@@ -243,6 +247,7 @@ impl DiskShare {
         if !may_thin {
             return (size_of_all(partitions), 0);
         }
+
         let known = self.thinned.lock().remove(&id).unwrap_or_default();
         let present = partitions
             .iter()
@@ -257,6 +262,7 @@ impl DiskShare {
         };
         let (left, postponed) = thinner.run(partitions).await;
         self.thinned.lock().insert(id, thinned);
+
         // A disk that rejects appends cannot wait for a later check.
         let space = node.env.fs.space(&node.config.data_dir);
         if space.is_ok_and(|space| space.available > node.config.storage.low_space_bytes) {
@@ -279,11 +285,13 @@ impl DiskShare {
             count += 1;
             trimmed = None;
         }
+
         match chain.iter().take(count).next_back() {
             Some(last) if is_tiered => maintenance.tiering.release_local(partition.id(), last.base),
             Some(last) => self.delete_through(maintenance, partition, *last).await,
             None => {}
         }
+
         let Some(&span) = trimmed else { return };
         excess = excess.max(span.bytes.saturating_sub(room));
         if maintenance.seal(partition, span).await.is_some()

@@ -102,6 +102,7 @@ async fn grow(
             .propose(alter.with_choices(chosen, level))
             .await?;
     }
+
     let grow = Command::SetReplicationFactor {
         topic: topic.id,
         expected: topic.replication_factor,

@@ -116,6 +116,7 @@ impl Repacker {
         if self.queue.is_empty() {
             self.survey();
         }
+
         let until = maintenance.node.env.now() + TURN;
         while maintenance.node.env.now() < until {
             let Some(id) = self.queue.pop_front() else {
@@ -124,10 +125,12 @@ impl Repacker {
             let Some((partition, segment, options)) = self.due(id) else {
                 continue;
             };
+
             let began = maintenance.node.env.now();
             let result = Box::pin(self.repack(&partition, segment, options)).await;
             let took = maintenance.node.env.now().saturating_sub(began);
             self.metrics.seconds.inc_by(took.as_secs_f64());
+
             match result {
                 Ok(true) => {
                     self.retries.remove(&id);
@@ -137,6 +140,7 @@ impl Repacker {
                 Err(error) => self.note_failure(&partition, segment, &error).await,
             }
         }
+
         // A partition with a long history must not keep the others out of the queue.
         self.survey();
         true
@@ -150,6 +154,7 @@ impl Repacker {
         let led = partitions.led_partitions_of(|topic| {
             compression(&image, &partitions.topic_config(topic)).is_some()
         });
+
         let queued: BTreeSet<PartitionId> = self.queue.iter().copied().collect();
         let mut passed = BTreeSet::new();
         let mut retries = BTreeMap::new();
@@ -158,6 +163,7 @@ impl Repacker {
             let Some(record) = image.partition(id) else {
                 continue;
             };
+
             let mut is_due = false;
             for segment in record
                 .segments
@@ -170,11 +176,13 @@ impl Repacker {
                     is_due = true;
                 }
             }
+
             retries.extend(self.retries.remove_entry(&id));
             if is_due && !queued.contains(&id) {
                 self.queue.push_back(id);
             }
         }
+
         (*known, self.retries) = (passed, retries);
     }
 
@@ -189,6 +197,7 @@ impl Repacker {
         {
             return None;
         }
+
         let config = maintenance
             .partitions
             .topic_config(image.topic_by_id(id.topic)?);
@@ -197,6 +206,7 @@ impl Repacker {
             batch_bytes_max: BATCH_BYTES_MAX.min(config.batch_bytes_max()),
             decompressed_bytes_max: maintenance.node.config.storage.decompressed_batch_bytes_max,
         };
+
         let record = image.partition(id)?;
         let partition = maintenance.partitions.partition(id).ok()?;
         let space = maintenance
@@ -208,6 +218,7 @@ impl Repacker {
         let room = space
             .available
             .saturating_sub(maintenance.node.config.storage.low_space_bytes);
+
         let replaceable = maintenance.node.replication.replaceable(id);
         let passed = self.shared.passed.lock();
         let segment = record.segments.iter().rev().find(|segment| {
@@ -216,6 +227,7 @@ impl Repacker {
                 && replaceable.contains(&segment.id)
                 && !passed.contains(&segment.id)
         })?;
+
         Some((partition, segment.id, options))
     }
 
@@ -228,6 +240,7 @@ impl Repacker {
     ) -> Result<bool, CompactError> {
         let maintenance = &self.maintenance;
         let _rewriting = maintenance.rewriting.lock().await;
+
         let before = self.maintenance.node.image();
         let ids = (segment, maintenance.node.new_segment_id());
         let Some(new) = partition
@@ -238,6 +251,7 @@ impl Repacker {
             self.metrics.skipped.inc();
             return Ok(true);
         };
+
         if !maintenance
             .commit_replacement(partition, &new, &before)
             .await
@@ -250,6 +264,7 @@ impl Repacker {
             .log
             .settle_dictionary(partition, new.new.id)
             .await;
+
         self.metrics.bytes_in.inc_by(new.old_bytes);
         self.metrics.bytes_out.inc_by(new.bytes);
         self.metrics.segments.inc();

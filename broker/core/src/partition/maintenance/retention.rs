@@ -76,13 +76,16 @@ impl Maintenance {
         if limits.bytes < 0 {
             return;
         }
+
         let active = spans::of_log(partition.segments()).pop();
         if let Some(active) = active.filter(|span| spans::excess(&[*span], limits).is_some()) {
             self.seal(partition, active).await;
         }
+
         if !topic.is_tiered() {
             return;
         }
+
         let all = spans::of_all_replicas(record, partition.segments());
         // The release is repeated in every round, because a release does not survive a change of
         // leader.
@@ -111,6 +114,7 @@ impl Maintenance {
         let id = partition.id();
         let topic = image.topic_by_id(id.topic)?;
         let record = image.partition(id)?;
+
         let spans = match record.tier {
             None => spans::of_all_replicas(record, segments),
             Some(_) => {
@@ -119,6 +123,7 @@ impl Maintenance {
                 all
             }
         };
+
         let mut limits = Limits::total(
             &self.partitions.topic_config(topic),
             partition.ends().log_start,
@@ -127,6 +132,7 @@ impl Maintenance {
         if record.manifest().is_some() && !is_checked {
             (limits.ms, limits.bytes) = (-1, -1);
         }
+
         let count = spans::expired(&spans, limits, &self.node.env.deletion_timeline());
         spans.get(count.checked_sub(1)?).copied()
     }
@@ -197,15 +203,18 @@ impl Maintenance {
         if !self.partitions.release_below(id, end).await {
             return Err(DeleteError::Held);
         }
+
         let record = || self.node.image().partition(id).cloned();
         // The log start moves even if local retention takes the same segments off the chain.
         if record().is_some_and(|record| record.tier.is_some() && record.log_start < end) {
             self.move_log_start(partition, end).await?;
         }
+
         let segments = record().map_or_else(Vec::new, |record| segments_below(&record, end));
         if segments.is_empty() {
             return Ok(());
         }
+
         let log_start = end.max(partition.ends().log_start);
         let command = Command::DeleteSegments {
             partition: id,
@@ -214,6 +223,7 @@ impl Maintenance {
         };
         self.node.metadata.propose(command).await?;
         partition.drop_segments(&segments, log_start).await?;
+
         tracing::info!(
             partition = %self.node.partition_name(id),
             segments = segments.len(),

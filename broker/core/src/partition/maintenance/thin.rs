@@ -61,6 +61,7 @@ impl Thinner<'_> {
             }
         }
         segments.sort_by_key(|(created_ms, ..)| *created_ms);
+
         let mut size: u64 = segments.iter().map(|(.., segment)| segment.bytes).sum();
         let mut postponed = 0;
         for (_, partition, segment) in segments {
@@ -76,6 +77,7 @@ impl Thinner<'_> {
             if !is_due {
                 continue;
             }
+
             let bytes_max = size - self.target + self.target / OVERSHOOT_PART;
             match Box::pin(self.thin(partition, segment.id, bytes_max)).await {
                 Ok(Outcome::Whole(bytes)) => size = size.saturating_sub(bytes),
@@ -90,6 +92,7 @@ impl Thinner<'_> {
                 }
             }
         }
+
         if size <= self.target {
             return (0, 0);
         }
@@ -105,6 +108,7 @@ impl Thinner<'_> {
         let maintenance = self.maintenance;
         let id = partition.id();
         let _rewriting = maintenance.rewriting.lock().await;
+
         let chain = partition.segments();
         let index = chain.iter().position(|known| known.id == segment);
         let Some((index, end)) = index.and_then(|index| Some((index, chain[index].end?))) else {
@@ -113,6 +117,7 @@ impl Thinner<'_> {
         let Some(measured) = partition.measure_thinning(segment, bytes_max).await? else {
             return Ok(Outcome::Postponed);
         };
+
         let mut result = segment;
         if index == 0 && measured.kept_bytes == 0 {
             if !self.is_member(partition) || !maintenance.delete_below(partition, end).await {
@@ -128,6 +133,7 @@ impl Thinner<'_> {
             {
                 return Ok(Outcome::Postponed);
             }
+
             let merged = chain[..index].last().filter(|previous| {
                 replaceable.contains(&previous.id)
                     && self.thinned.contains(&previous.id)
@@ -143,20 +149,24 @@ impl Thinner<'_> {
                 .node
                 .image()
                 .count_offsets(id, start..chain[index].base);
+
             result = maintenance.node.new_segment_id();
             if !self.replace(partition, &old, result, bytes_max).await? {
                 return Ok(Outcome::Postponed);
             }
+
             let range = ThinnedRange {
                 offsets: start..measured.stopped_at.unwrap_or(end),
                 records: earlier + measured.kept_records,
             };
             self.correct_counts(id, range).await;
         }
+
         if measured.removed_bytes > 0 {
             self.share
                 .report_qos_0(maintenance, partition, measured.removed_bytes);
         }
+
         if measured.stopped_at.is_some() {
             return Ok(Outcome::Partial);
         }

@@ -54,6 +54,7 @@ impl Maintenance {
         if (limits.bytes < 0 && share.is_none()) || topic.is_tiered() {
             return None;
         }
+
         let segments = partition.segments();
         let oldest = *segments.first()?;
         let all = spans::of_all_replicas(record, segments);
@@ -64,6 +65,7 @@ impl Maintenance {
             }
             None => spans::excess(&all, limits)?,
         };
+
         let limit_bytes = all
             .iter()
             .map(|span| span.bytes)
@@ -74,6 +76,7 @@ impl Maintenance {
             .bytes
             .checked_sub(excess)
             .filter(|bytes| *bytes > 0)?;
+
         // No consumer could read the records after an open transaction yet, so the trim waits for
         // the transaction's end. The exception is a full disk, on which no marker can end the
         // transaction.
@@ -89,6 +92,7 @@ impl Maintenance {
             ends.stable_end
         };
         let unstable = partition.estimate_bytes(start_max, ends.log_end);
+
         (oldest.end.is_some() && unstable <= limit_bytes).then_some(Trim {
             segment: oldest.id,
             excess,
@@ -130,6 +134,7 @@ impl Maintenance {
         if self.room_for_trim()? < trim.kept {
             return Err(CompactError::Io(std::io::ErrorKind::StorageFull));
         }
+
         let id = partition.id();
         let _rewriting = self.rewriting.lock().await;
         let before = self.node.image();
@@ -137,6 +142,7 @@ impl Maintenance {
         let Some((start, new)) = partition.trim(ids, trim.excess).await? else {
             return Ok(None);
         };
+
         // The limit may have been raised meanwhile.
         let is_due = |now: Trim| {
             now.segment == trim.segment && now.excess >= trim.excess && start <= now.start_max
@@ -149,6 +155,7 @@ impl Maintenance {
             partition.discard_replacement(new.new).await;
             return Ok(None);
         }
+
         let old = before
             .partition(id)
             .and_then(|record| record.segments.front());
@@ -157,6 +164,7 @@ impl Maintenance {
             clean_end: compaction.map_or(new.clean_end, |compaction| compaction.clean_end),
             ..new
         };
+
         let is_replaced = self.commit_replacement(partition, &new, &before).await;
         if is_replaced {
             let cause = trim.share.map_or("retention.bytes", |_| "the disk share");
@@ -167,6 +175,7 @@ impl Maintenance {
                 "segment trimmed for {cause}"
             );
         }
+
         Ok(is_replaced.then_some(new.old_bytes - new.bytes))
     }
 }

@@ -46,6 +46,7 @@ impl ProducePath {
         if BatchHeader::parse(&batch)?.attributes.codec()? == target.codec {
             return Ok(batch);
         }
+
         let is_uncompressed = target.codec == Codec::None;
         let limit = if is_uncompressed {
             // Decompression stops before allocating a batch that would be rejected.
@@ -53,9 +54,11 @@ impl ProducePath {
         } else {
             self.node.config.storage.decompressed_batch_bytes_max
         };
+
         // A high level takes milliseconds even for a small batch.
         let work = move || recompress(&batch, target, limit);
         let result = self.recompression.run(&self.node.env, work).await;
+
         let which = || format!("with compression.type={}", config.compression_type.name());
         match result.ok_or(ErrorCode::NotLeaderOrFollower)? {
             Ok(batch) if batch.len() <= config.batch_bytes_max() => Ok(batch.freeze()),

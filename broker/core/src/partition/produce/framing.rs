@@ -80,6 +80,7 @@ fn remark<E>(
         producer_epoch: header.producer_epoch,
         base_sequence: header.base_sequence,
     };
+
     let mut builder = BatchBuilder::with_capacity(options, opened.body_bytes());
     let mut unmarked = Unmarked::default();
     for record in &opened {
@@ -89,6 +90,7 @@ fn remark<E>(
             Some(Err(error)) => return Ok(Err(error)),
             Some(Ok(prefix)) => unmarked.mark_or_count(prefix),
         };
+
         let headers = record.headers.iter();
         let headers = headers.filter(|(name, _)| *name != FrameMark::NAME);
         let headers = headers.chain(mark.as_ref().map(FrameMark::header));
@@ -103,6 +105,7 @@ fn remark<E>(
             return Err(BatchError::TooLarge { bytes_max });
         }
     }
+
     let marked = builder.finish()?;
     // A producer cannot allow for the marks, so `max.message.bytes` does not count them.
     if marked.len() > BATCH_BYTES_MAX {
@@ -110,6 +113,7 @@ fn remark<E>(
             bytes_max: BATCH_BYTES_MAX,
         });
     }
+
     Ok(Ok((marked.freeze(), unmarked)))
 }
 
@@ -195,6 +199,7 @@ impl Framing {
         if let Some(mark) = self.schema.own_prefix_len(value).and_then(FrameMark::new) {
             return Prefix::Stripped(mark);
         }
+
         // Bare Avro can begin like a prefix.
         let id = framed_id(value).filter(|_| self.schema.fit(value).is_err());
         id.map_or(Prefix::Absent, Prefix::Kept)

@@ -293,6 +293,7 @@ impl ProducePath {
                 message,
             ));
         }
+
         let id = PartitionId {
             topic: topic.id,
             index,
@@ -301,12 +302,14 @@ impl ProducePath {
         let enqueued = self
             .enqueue(&topic, id, sequenced, batch, acks, verified)
             .await;
+
         if let Some(sequenced) = sequenced {
             let code = enqueued.as_ref().err().map(|error| error.code);
             let rejected = code.filter(|code| code.is_retriable());
             let now = self.node.env.now();
             self.rejections.note(sequenced, rejected, now);
         }
+
         enqueued.map_err(|error| match error.code {
             // This rejection comes from the coordinator and not from the log, so no log start is
             // added.
@@ -332,6 +335,7 @@ impl ProducePath {
         {
             Box::pin(self.node.reveal_pauses()).await;
         }
+
         let (batch, summary) = match self.checked_batch(batch, &config).await {
             // A leader whose machine was paused has an old time, and its producer must try again.
             Err(error) if error.code == ErrorCode::InvalidTimestamp => {
@@ -347,11 +351,13 @@ impl ProducePath {
             }
             checked => checked?,
         };
+
         let mut batch = self.recompressed(batch, &config).await?;
         let framing = self.framing(topic.id);
         if framing.is_some() || summary.may_have_frame_mark {
             batch = Box::pin(self.remarked(&batch, framing)).await?;
         }
+
         let earlier = sequenced.and_then(|sequenced| self.rejections.before(sequenced));
         if let Some((sequenced, code)) = sequenced.zip(earlier)
             && !partition.knows_producer(sequenced.producer())
@@ -361,6 +367,7 @@ impl ProducePath {
         if acks == Acks::All {
             self.check_in_sync(id, &config)?;
         }
+
         let ack = match acks {
             Acks::None => Ack::None,
             Acks::Leader => Ack::Written,
@@ -381,6 +388,7 @@ impl ProducePath {
         } else {
             Append::Batch { batch, ack }
         };
+
         let appended = partition.append(append).await;
         let ticket = appended
             .map_err(|error| ProduceError::with_message(code_of(&error), error.to_string()))?;
@@ -456,6 +464,7 @@ impl ProducePath {
         compression::check_size(&batch, config)?;
         let header = validate(&batch)?;
         check_marks(&header)?;
+
         let summary = self.read_records(&batch, validate_records).await;
         // The connection has already been charged for the bytes that it has sent.
         let body_bytes = summary
@@ -463,6 +472,7 @@ impl ProducePath {
             .map_or(INLINE_BYTES_MAX, |summary| summary.body_bytes);
         charge_work(body_bytes.saturating_sub(batch.len())).await;
         let summary = summary?;
+
         let rules = RecordRules::of(config, self.node.env.wall_ms());
         if !rules.are_met(&summary) {
             let blame = move |batch: &[u8], limit| rules.blame(batch, limit);
@@ -470,12 +480,14 @@ impl ProducePath {
                 return Err(error);
             }
         }
+
         if config.message_timestamp_type == TimestampType::LogAppendTime {
             return Ok((batch, summary));
         }
         if summary.max_timestamp == header.max_timestamp {
             return Ok((batch, summary));
         }
+
         let mut corrected = BytesMut::from(&batch[..]);
         stamp_max_timestamp(&mut corrected, summary.max_timestamp);
         Ok((corrected.freeze(), summary))

@@ -42,6 +42,7 @@ impl ProducePath {
                 }
             }
         }
+
         let id = ids.next;
         ids.next += 1;
         Ok(ProducerId(id))

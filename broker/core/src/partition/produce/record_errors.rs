@@ -58,6 +58,7 @@ impl RecordRules {
             let Some((broken, why)) = self.broken_by(&record?) else {
                 continue;
             };
+
             // As in Kafka, one invalid timestamp decides the code of the batch.
             if decisive
                 .is_none_or(|(code, ..)| code != broken && broken == ErrorCode::InvalidTimestamp)
@@ -68,6 +69,7 @@ impl RecordRules {
                 blamed.push((index, why));
             }
         }
+
         let Some((code, first, why)) = decisive else {
             return Ok(None);
         };

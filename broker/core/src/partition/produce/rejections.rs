@@ -93,6 +93,7 @@ impl Rejections {
         if rejected.is_none() && !self.any.load(Ordering::Acquire) {
             return;
         }
+
         let mut rejections = self.map.lock();
         let first = rejections.get(&sequenced.stream);
         if first
@@ -100,11 +101,13 @@ impl Rejections {
         {
             return;
         }
+
         let Some(code) = rejected else {
             rejections.remove(&sequenced.stream);
             self.any.store(!rejections.is_empty(), Ordering::Release);
             return;
         };
+
         if rejections.len() >= REJECTIONS_MAX {
             rejections.retain(|_, rejection| rejection.until > now);
         }

@@ -58,6 +58,7 @@ impl ProducePath {
                 topic: topic.id,
                 index: *index,
             };
+
             let partition = self.partitions.partition_to_produce(id).await;
             let guard = partition.map(|log| log.verification_guard(producer.id, producer.epoch));
             first.extend(
@@ -66,9 +67,11 @@ impl ProducePath {
                     .filter(|guard| !guard.is_open())
                     .map(|guard| (id, guard)),
             );
+
             let guard = guard.map(|guard| (!transaction.adds).then_some(guard));
             partitions.insert(id, guard.map_err(ProduceError::from));
         }
+
         (
             Verified {
                 producer,

@@ -110,6 +110,7 @@ impl ForwardWorker {
                 self.progressed_at = self.routing.node.env.now();
             }
             next = Poll::Ready(WorkerStep::Go);
+
             let local = &mut self.local;
             match outcome.err().filter(AppendError::is_transient) {
                 Some(error) if !append.waiting.is_at_most_once() => {
@@ -129,15 +130,18 @@ impl ForwardWorker {
                 }
             }
         }
+
         if self.local.retries.is_empty() || !self.local.is_answered() {
             return next;
         }
+
         let retries = self.local.abandon();
         let count = retries.len();
         for waiting in retries.into_iter().rev() {
             self.queue.push_front(waiting);
         }
         self.mark_retry(count);
+
         let error = self.chain.failure().unwrap_or(AppendError::NotLeader);
         Poll::Ready(self.failed(error))
     }

@@ -133,6 +133,7 @@ impl Forwarder {
         if let Some(error) = chain.as_ref().and_then(AppendChain::failure) {
             return Err(error);
         }
+
         let is_first = inbox.waiting.is_empty();
         inbox.waiting.push_back(QueuedAppend {
             item,
@@ -141,6 +142,7 @@ impl Forwarder {
             _room: room,
         });
         drop(inbox);
+
         if is_first {
             self.arrived.notify_one();
         }

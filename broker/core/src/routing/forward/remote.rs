@@ -120,6 +120,7 @@ impl ForwardWorker {
         if !self.is_led_by(leader) {
             return WorkerStep::Go;
         }
+
         self.take_inbox();
         if self.queue.is_empty() {
             return WorkerStep::Go;
@@ -133,18 +134,21 @@ impl ForwardWorker {
         let (Some(access), Some(last)) = (routing.access(), self.pipeline.calls.back()) else {
             return WorkerStep::End;
         };
+
         let ends_delay =
             self.pipeline.may_be_delayed() && !self.queue.iter().all(QueuedAppend::is_unhurried);
         let calls_max = if ends_delay { CALLS_MAX + 1 } else { CALLS_MAX };
         if self.pipeline.calls.len() >= calls_max as usize || !self.pipeline.retries.is_empty() {
             return WorkerStep::Wait(None);
         }
+
         let leader = last.leader;
         let due = last.sent_at + self.pipeline.spacing();
         let early = due.saturating_sub(routing.node.env.now());
         if !early.is_zero() && !ends_delay {
             return WorkerStep::Wait(Some(early));
         }
+
         let credits = access.call_credit(leader);
         if routing.node.image().feature_level >= FeatureLevel::V2
             && !routing.node.stop.is_cancelled()
@@ -154,6 +158,7 @@ impl ForwardWorker {
         {
             return self.send(access, leader, credit);
         }
+
         WorkerStep::Wait(None)
     }
 
@@ -194,8 +199,10 @@ impl ForwardWorker {
         });
         let count = fitting.count();
         let appends: Vec<_> = self.queue.drain(..count).collect();
+
         let quiet = appends.iter().filter(|waiting| waiting.is_unhurried());
         self.routing.rounds.count(leader, quiet.count());
+
         let position = BatchPosition {
             incarnation: self.routing.node.me().incarnation,
             number: access.next_number(),
@@ -206,6 +213,7 @@ impl ForwardWorker {
         // The copy counts as input, like the publishes. In the share for forwarded appends, it would
         // keep this node from serving the leader that it waits for.
         let body = charged(&self.routing.node.env, MemoryKind::Input, body);
+
         let peers = access.peers.clone();
         let response: BoxFuture<'static, Response> = Box::pin(async move {
             let _credit = credit;
@@ -219,6 +227,7 @@ impl ForwardWorker {
             appends,
             response: maybe_done(response),
         });
+
         WorkerStep::Wait((!self.queue.is_empty()).then(|| self.pipeline.spacing()))
     }
 
@@ -253,11 +262,13 @@ impl ForwardWorker {
             self.requeue(appends, Some(AppendError::NotLeader));
             return WorkerStep::Pause;
         };
+
         let now = self.routing.node.env.now();
         self.pipeline.round_trip = now.saturating_sub(call.sent_at);
         if appends.iter().all(QueuedAppend::is_unhurried) {
             self.routing.rounds.answered();
         }
+
         for outcome in outcomes {
             let Some(waiting) = appends.pop_front() else {
                 break;
@@ -285,6 +296,7 @@ impl ForwardWorker {
                 }
             }
         }
+
         if self.pipeline.retries.is_empty() || self.pipeline.has_at_most_once() {
             return WorkerStep::Go;
         }

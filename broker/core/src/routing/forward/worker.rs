@@ -80,6 +80,7 @@ impl ForwardWorker {
         let mut stopped = pin!(routing.node.stop.cancelled());
         let mut check = routing.node.env.sleep(CHECK_INTERVAL);
         let mut leader_check = routing.node.env.sleep_until_tick(LEADER_CHECK_INTERVAL);
+
         let mut next = WorkerStep::Go;
         loop {
             next = match next {
@@ -121,6 +122,7 @@ impl ForwardWorker {
                 WorkerStep::End => break,
             };
         }
+
         if let Some(access) = routing.access() {
             access.forwarders.remove(&forwarder.id);
         }
@@ -188,6 +190,7 @@ impl ForwardWorker {
         if !self.pipeline.is_empty() {
             return self.extend_pipeline();
         }
+
         if self.local.is_empty() && self.chain.failure().is_some() {
             self.chain = AppendChain::default();
         }
@@ -201,6 +204,7 @@ impl ForwardWorker {
                 return WorkerStep::Go;
             }
         }
+
         match self.routing.leader(self.forwarder.id) {
             Leader::Here(_) if self.chain.failure().is_none() => self.enqueue_locally().await,
             // The appends in flight may need a retry, which must precede the queued appends.
@@ -218,6 +222,7 @@ impl ForwardWorker {
         let Some(appender) = self.routing.appender() else {
             return WorkerStep::Pause;
         };
+
         let node = &self.routing.node;
         if node.commits_alone(self.forwarder.id) {
             Box::pin(node.reveal_pauses()).await;
@@ -225,6 +230,7 @@ impl ForwardWorker {
                 return WorkerStep::Pause;
             }
         }
+
         let quiet = self.queue.iter().filter(|waiting| waiting.is_unhurried());
         self.routing.rounds.count(node.me().broker, quiet.count());
         let items: Vec<_> = self.queue.iter().map(|waiting| &waiting.item).collect();
@@ -246,6 +252,7 @@ impl ForwardWorker {
                 Ok(ticket) => self.local.push(waiting, ticket, follow_up),
             }
         }
+
         WorkerStep::Wait(None)
     }
 

@@ -93,6 +93,7 @@ impl Selection {
             self.answer.batches.is_empty(),
             "I-MQTT-14: an answer with records is sent at once"
         );
+
         let mut kept = BytesMut::new();
         let mut rest = &read.batches[..];
         for (header, batch) in Batches::new(read.batches.clone()).map_while(Result::ok) {
@@ -107,6 +108,7 @@ impl Selection {
         }
         // Bytes that are no batch are passed on, as they would be without a filter.
         kept.extend_from_slice(rest);
+
         self.answer = Answer {
             batches: kept.freeze(),
             ..Answer::empty(read.ends, read.next)
@@ -176,6 +178,7 @@ impl Selection {
             self.decompression_budget =
                 (self.decompression_budget).saturating_sub(opened.body_bytes());
         }
+
         let mut wanted = Vec::new();
         let mut omits_any = false;
         for record in opened.iter() {
@@ -186,12 +189,14 @@ impl Selection {
                 wanted.push(record);
             }
         }
+
         if !omits_any {
             return None;
         }
         if wanted.is_empty() {
             return Some(Bytes::new());
         }
+
         let uncompressed = BatchHeader {
             attributes: header.attributes.with_codec(Codec::None),
             ..*header

@@ -57,6 +57,7 @@ impl Routing {
         if isolation == Isolation::ReadCommitted {
             ahead.end = read.end.min(here.ends().stable_end);
         }
+
         loop {
             let found = match isolation.read(here, ahead).await {
                 Err(local_error) if is_missing_locally(&local_error) => {
@@ -86,6 +87,7 @@ impl Routing {
                 Ok(chunk) => chunk,
                 Err(error) => return passed.ok_or(error),
             };
+
             let is_gap = chunk.batches.is_empty();
             if is_gap && !(ahead.from < chunk.next && chunk.next < ahead.end) {
                 let has_batch = |passed: &Chunk| !passed.batches.is_empty();
@@ -96,6 +98,7 @@ impl Routing {
             if chunk.next >= ahead.end || !(is_gap || chunk.is_without_records()) {
                 return Ok(chunk);
             }
+
             ahead.from = chunk.next;
             passed = Some(chunk);
         }
@@ -230,6 +233,7 @@ impl Routing {
             let next = record.local_start().min(read.end).max(from);
             return Ok(Some(Sealed::Store(Chunk::empty(next))));
         }
+
         let mut on_brokers = None;
         if !self.tiering.is_left_to_store(id, from) {
             let segment = segment_at(record, from);
@@ -242,6 +246,7 @@ impl Routing {
             if segment.is_none_or(|segment| segment.state != SegmentState::Sealed) {
                 return Ok(None);
             }
+
             let found = self
                 .node
                 .replication
@@ -269,6 +274,7 @@ impl Routing {
                 Err(error) => return Err(error),
             }
         }
+
         if self.tiering.tier().is_none() {
             return Ok(None);
         }
@@ -290,6 +296,7 @@ impl Routing {
     ) -> Result<Chunk, ReadError> {
         let record = image.partition(id).ok_or(ReadError::Removed)?;
         let segment = record.segments.last().ok_or(ReadError::Removed)?;
+
         let me = self.node.node_id();
         let others = segment.replicas.iter().copied();
         let others = others.filter(|node| *node != segment.leader);
@@ -303,6 +310,7 @@ impl Routing {
             bytes_max: bytes_max.min(serve_reads::READ_BYTES_MAX),
             isolation,
         };
+
         // A replica that is offline, silent or behind may provide the records later.
         let mut may_come = false;
         let mut corrupt_ends = Vec::new();
@@ -320,6 +328,7 @@ impl Routing {
             let Ok(answer) = answer else {
                 continue;
             };
+
             let log_start = answer.ends.log_start;
             if read.from < log_start {
                 let log_end = answer.ends.log_end;
@@ -333,6 +342,7 @@ impl Routing {
         if may_come {
             return Err(UNANSWERED);
         }
+
         let not_held = ReadError::NotHeld {
             segment: segment.id,
             end: segment.end,
@@ -346,6 +356,7 @@ impl Routing {
             base: read.from,
             end: end.max(read.from.next()),
         };
+
         if !segment.replicas.contains(&me) {
             return Err(damage);
         }
@@ -472,6 +483,7 @@ fn within(chunk: Chunk, read: &Read) -> Chunk {
     if chunk.next <= read.end {
         return chunk;
     }
+
     let mut kept = Vec::new();
     let mut next = read.from;
     let batches = chunk.batches.into_iter().flat_map(Batches::new).flatten();
@@ -485,6 +497,7 @@ fn within(chunk: Chunk, read: &Read) -> Chunk {
         kept.push(bytes);
         next = header.next_offset();
     }
+
     Chunk {
         bytes: kept.iter().map(|batch| batch.len()).sum(),
         batches: kept,

@@ -35,6 +35,7 @@ impl Routing {
             if let Some(found) = self.find_dropped(id, &record, from, sought).await? {
                 return Ok(Some(found));
             }
+
             from = from.max(record.local_start());
             let found = here.find_timestamp(at_least, from).await;
             let record = self.record_of(id)?;
@@ -42,6 +43,7 @@ impl Routing {
                 // Segments have left the chain meanwhile.
                 continue;
             }
+
             let local_error = match found {
                 Err(local_error) => local_error,
                 found => return found,
@@ -57,6 +59,7 @@ impl Routing {
                 }
                 _ => return Err(local_error),
             };
+
             let base = record
                 .segments
                 .iter()
@@ -83,12 +86,14 @@ impl Routing {
         // The record is loaded after the look-up, so a segment that the log no longer had is below
         // the record's local start.
         let record = self.record_of(id)?;
+
         let mut best = known.here;
         let tiered_max = record.tier.as_ref().map(|tier| tier.max_timestamp);
         if tiered_max >= best.map(|(_, timestamp)| timestamp) {
             let dropped = self.find_dropped(id, &record, from, Sought::Highest);
             best = better(best, dropped.await?);
         }
+
         let mut remote = by_highest(&record, &known.remote);
         remote.retain(|segment| segment.end > from);
         for segment in remote {
@@ -105,6 +110,7 @@ impl Routing {
                 Err(error) => return Err(combined_error(segment.error(), error)),
             };
         }
+
         Ok(best)
     }
 

@@ -154,6 +154,7 @@ async fn run(routing: Arc<Routing>, tails: Arc<Tails>, tail: Arc<Tail>) {
     let mut memory = routing.node.env.memory().share(MemoryKind::Cache).lease();
     let mut asked_under = leadership();
     let mut step = pin!(next_answer(&routing, &tails, &tail));
+
     loop {
         let known = tail.ends();
         let answer = tokio::select! {
@@ -161,6 +162,7 @@ async fn run(routing: Arc<Routing>, tails: Arc<Tails>, tail: Arc<Tail>) {
             () = routing.node.stop.cancelled() => return,
             answer = routing.node.env.timeout(IDLE, &mut step) => answer,
         };
+
         // The same leader is not asked again, because a large answer may still be on its way.
         let is_pending = answer.is_err() && asked_under == leadership();
         match answer {
@@ -183,12 +185,15 @@ async fn run(routing: Arc<Routing>, tails: Arc<Tails>, tail: Arc<Tail>) {
             }
             Err(_) => {}
         }
+
         if !is_pending {
             asked_under = leadership();
             step.set(next_answer(&routing, &tails, &tail));
         }
+
         let bytes_max = tails.tail_bytes_max(&routing, memory.share());
         memory.set(tail.trim(bytes_max));
+
         // The first reader may still wait for the leader's answer without holding the tail, so the
         // check waits for `IDLE`.
         if routing.node.env.now().saturating_sub(looked) >= IDLE {

@@ -84,6 +84,7 @@ async fn carry(routing: Arc<Routing>, leader: BrokerId, mut requests: mpsc::Rece
             return;
         }
     };
+
     let interest = &access.tails.interest;
     let open = Mutex::new(HashMap::new());
     let sending = async {
@@ -96,6 +97,7 @@ async fn carry(routing: Arc<Routing>, leader: BrokerId, mut requests: mpsc::Rece
                     sender.send(message.encode()).await.ok()?;
                 }
             }
+
             let message = TailMessage::Request {
                 partition: request.partition,
                 from: request.from,
@@ -106,6 +108,7 @@ async fn carry(routing: Arc<Routing>, leader: BrokerId, mut requests: mpsc::Rece
         }
         Some(())
     };
+
     // Answers are received while a send waits. Otherwise a large update and a large answer could
     // each wait for the other side to read.
     let receiving = async {
@@ -119,6 +122,7 @@ async fn carry(routing: Arc<Routing>, leader: BrokerId, mut requests: mpsc::Rece
             }
         }
     };
+
     tokio::select! {
         biased;
         () = routing.node.stop.cancelled() => {}

@@ -189,6 +189,7 @@ impl Restore {
             is_restored(plan, route)
                 || routes::keeps_offsets(&wanted, route, first.mqtt_routes.all())
         });
+
         for (at, route, step) in order {
             let image = self.core.image();
             let described = format!("route {} to {}", route.pattern.filter(), route.topic);
@@ -221,6 +222,7 @@ impl Restore {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -233,10 +235,12 @@ impl Restore {
         let image = self.core.image();
         let mut description = topic.description;
         self.keep_retention(&mut description, &mut topic.details);
+
         let origin = Origin {
             next_producer_id: first_producer_id.max(image.next_producer_id),
             ..describe::origin(&self.core.env, &image)
         };
+
         let writes = topic.partitions.into_iter().enumerate();
         let writes = writes.map(|(index, partition)| {
             let base = self.gap.map_or(continuation.base, |gap| {
@@ -268,6 +272,7 @@ impl Restore {
         {
             self.warn(warning);
         }
+
         // The last tiered segment may end with a gap.
         for (id, gaps) in &topic.details.gaps {
             if let Some(history) = histories.get_mut(id.index.0.unsigned_abs() as usize)
@@ -279,6 +284,7 @@ impl Restore {
                 history.records_end = gap.start;
             }
         }
+
         let wanted = description.replication_factor;
         let replicas = restored_replicas(wanted, data_brokers(&image).count());
         if replicas < wanted {
@@ -287,6 +293,7 @@ impl Restore {
                  brokers, {replicas}"
             ));
         }
+
         let restored = RestoredTopic {
             id: topic.id,
             name,
@@ -302,6 +309,7 @@ impl Restore {
         };
         let created = self.core.restore_topic(restored, histories.clone()).await?;
         self.withdraw_unused(&created, &histories).await;
+
         if image.feature_level >= FeatureLevel::V5 {
             for (partition, gaps) in topic.details.gaps {
                 self.core
@@ -310,6 +318,7 @@ impl Restore {
                     .await?;
             }
         }
+
         self.audit("restore-topic", &format!("topic {}", created.name));
         self.update(|status| status.topics.push(outcome(&created, true)));
         Ok(())
@@ -350,6 +359,7 @@ impl Restore {
         for flaw in recovered.flaws {
             self.warn(format!("topic {}: damage {flaw}", description.name));
         }
+
         let end = manifest.end();
         let seq = recovered.seq.saturating_add(SEQ_GAP);
         let mut gaps = recovered.gaps.into_iter().peekable();
@@ -360,12 +370,14 @@ impl Restore {
         let log_start = manifest
             .log_start()
             .max(first.map_or(Offset::ZERO, |gap| gap.1.base));
+
         (manifest.topic, manifest.restored_base) =
             (description.clone(), base.max(recovered.reached));
         manifest.append(&[], end, epoch)?;
         let written = manifest.write(&self.core.env, self.store(), seq, origin);
         let written = written.await.map_err(RestoreError::store)?;
         self.count_done();
+
         let holes = gaps.map(|(start, next)| Hole {
             start: if start == Offset::ZERO {
                 log_start
@@ -377,6 +389,7 @@ impl Restore {
         });
         let mut holes: Vec<Hole> = holes.collect();
         holes.drain(..holes.len().saturating_sub(TIER_HOLES_MAX));
+
         let is_readable = manifest.segments() > 0 && log_start < end;
         let log_start = if is_readable {
             log_start
@@ -387,6 +400,7 @@ impl Restore {
         } else {
             base
         };
+
         Ok(History {
             base,
             epoch,

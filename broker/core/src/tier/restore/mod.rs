@@ -131,6 +131,7 @@ pub fn start_restore_with_gap(
         let message = "remote.log.storage.system.enable is false at this node";
         return Err(TopicError::new(ErrorCode::InvalidRequest, message));
     };
+
     let mut latest = tier.restore.0.lock();
     if latest.as_ref().is_some_and(|status| status.step.is_some()) {
         let message = "a restore is already running at this node";
@@ -141,6 +142,7 @@ pub fn start_restore_with_gap(
         step: Some("listing the store".to_owned()),
         ..RestoreStatus::default()
     });
+
     let restore = Restore {
         core: core.clone(),
         tier: tier.clone(),
@@ -179,6 +181,7 @@ impl Restore {
         let mut plan = checked
             .await
             .map_err(|error| RestoreError::BeforeChanges(error.into()))?;
+
         let committed = async {
             if plan.takes_over {
                 self.take_over().await?;

@@ -57,6 +57,7 @@ async fn answer(tiering: &Tiering, tier: &Tier) -> Result<(), StoreError> {
     if me.is_some_and(|node| node.roles.gateway) || !(is_unmarked || tier.store().is_ok()) {
         return Ok(());
     }
+
     let cluster_id = match Marker::read_probe(store).await {
         Ok(None) => return Ok(()),
         Ok(Some(probe)) => probe.cluster_id,
@@ -73,6 +74,7 @@ async fn answer(tiering: &Tiering, tier: &Tier) -> Result<(), StoreError> {
         // have taken over and left the probe behind.
         return Ok(());
     }
+
     store.delete(Marker::PROBE_KEY).await
 }
 

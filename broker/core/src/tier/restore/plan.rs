@@ -133,6 +133,7 @@ impl Restore {
         };
         let listed = list_partitions(self.store(), Key::TOPICS_PREFIX).await;
         let mut listings = listed.map_err(RestoreError::store)?;
+
         // The barrier follows the listing, so that the image has every commit of this cluster that
         // precedes the listing.
         self.core.metadata.barrier().await?;
@@ -140,6 +141,7 @@ impl Restore {
         if Command::MarkTierStore.feature_level() > image.feature_level {
             return Err(RestoreError::NotUpgraded);
         }
+
         let takes_over = marker
             .as_ref()
             .is_none_or(|marker| marker.cluster_id != image.cluster_id);
@@ -151,6 +153,7 @@ impl Restore {
             check_not_replaced(&image, &listings)?;
             check_not_mistaken(&image, &listings)?;
         }
+
         let is_selected = |name: &String| names.is_empty() || names.contains(name);
         let ids: BTreeSet<TopicId> = listings.keys().map(|id| id.topic).collect();
         let present = ids.iter().filter_map(|id| image.topic_by_id(*id));
@@ -158,6 +161,7 @@ impl Restore {
         let present: BTreeMap<String, TopicId> = present
             .map(|topic| (topic.name.clone(), topic.id))
             .collect();
+
         listings.retain(|id, _| {
             image.topic_by_id(id.topic).is_none() && !image.tier.deleted_topics.contains(&id.topic)
         });
@@ -172,6 +176,7 @@ impl Restore {
                 .is_some_and(|topic| ids.contains(&topic.id))
         });
         let topics = self.newest_of_each_name(topics, &present);
+
         let stored: BTreeSet<&String> =
             topics.iter().map(|topic| &topic.description.name).collect();
         let is_unknown = |name: &&String| !stored.contains(name) && !present.contains_key(*name);
@@ -185,6 +190,7 @@ impl Restore {
         if let Some(topic) = guarded.filter(|_| image.feature_level < FeatureLevel::V6) {
             return Err(RestoreError::UnguardedMetrics.of_topic(&topic.description.name));
         }
+
         Ok(RestorePlan {
             takes_over,
             of_owner,
@@ -208,6 +214,7 @@ impl Restore {
             let prefix = Key::topic_prefix(*id);
             self.warn(format!("skipped {prefix}: it has no manifest"));
         }
+
         listings.retain(|id, _| alive.contains(&id.topic) && id.index.0 < PARTITIONS_PER_TOPIC_MAX);
         self.begin_step("reading manifests", listings.len());
         let reads = listings
@@ -215,11 +222,13 @@ impl Restore {
             .map(|(id, listing)| self.read_partition(id, listing).boxed());
         let reads = stream::iter(reads.collect::<Vec<_>>()).buffered(PARTITIONS_AT_ONCE);
         let partitions: Vec<Recovered> = reads.try_collect().await?;
+
         let mut by_topic: BTreeMap<TopicId, Vec<Recovered>> = BTreeMap::new();
         for partition in partitions {
             let id = partition.manifest.partition.topic;
             by_topic.entry(id).or_default().push(partition);
         }
+
         let topics = by_topic.into_iter().filter_map(|(id, partitions)| {
             let topic = StoredTopic::new(id, partitions);
             if topic.is_none() {
@@ -280,6 +289,7 @@ impl Restore {
                 taken.into_iter().map(str::to_owned).collect(),
             ));
         }
+
         for topic in topics {
             let TopicDescription { name, configs, .. } = &topic.description;
             if !is_legal_topic_name(name) {
@@ -288,9 +298,11 @@ impl Restore {
             let checked = validate::check_values(configs);
             checked.map_err(|error| RestoreError::from(error).of_topic(name))?;
         }
+
         if !topics.is_empty() && data_brokers(image).next().is_none() {
             return Err(RestoreError::NoBroker);
         }
+
         let counted = topics.iter();
         let counted = counted.filter(|topic| limits::is_counted(&topic.description.name, false));
         match counted.map(|topic| topic.partitions.len()).sum() {
@@ -316,6 +328,7 @@ impl StoredTopic {
                     newest
                 }
             })?;
+
         let mut description = newest.topic.clone();
         let origin = newest.origin.clone();
         let details = serde_json::from_str(&description.details).ok()?;
@@ -323,6 +336,7 @@ impl StoredTopic {
         description.partitions = description
             .partitions
             .clamp(listed, PARTITIONS_PER_TOPIC_MAX);
+
         let mut found = found.into_iter().peekable();
         let partitions = (0..description.partitions).map(|index| {
             let topic = id;
@@ -331,6 +345,7 @@ impl StoredTopic {
             let stored = found.next_if(|next| next.manifest.partition == partition);
             stored.unwrap_or_else(|| Manifest::new(partition, TopicDescription::default()).into())
         });
+
         Some(Self {
             id,
             partitions: partitions.collect(),

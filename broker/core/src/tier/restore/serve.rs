@@ -23,11 +23,13 @@ impl Restore {
         });
         let partitions: Vec<PartitionId> = partitions.collect();
         self.begin_step("waiting for leaders", partitions.len());
+
         let others = peers::live_others(&self.core.tiering, &image).into_iter();
         let asked: Vec<_> = others
             .map(|node| self.ask(node.id, image.version))
             .collect();
         join_all(asked).await;
+
         for id in partitions {
             let led = async {
                 while self.core.leader_ends(id).await.is_err() {
@@ -39,6 +41,7 @@ impl Restore {
             }
             self.count_done();
         }
+
         Ok(())
     }
 

@@ -77,6 +77,7 @@ impl UploadWorker {
         } else {
             NextRun::Round
         };
+
         let now = self.tiering.node.env.now();
         self.local.verified.retain(|_, at| now < *at + VERIFIED_FOR);
         let Some(last) = self.last_unwanted(view) else {
@@ -86,6 +87,7 @@ impl UploadWorker {
         if last.end.is_none() && last.bytes > 0 {
             self.seal_active(view).await;
         }
+
         let droppable = view.record.droppable().take(SEGMENTS_MAX);
         let mut segments: Vec<_> = droppable
             .take_while(|segment| segment.base <= last.base)
@@ -94,6 +96,7 @@ impl UploadWorker {
             self.local.verified.clear();
             return Ok(idle);
         };
+
         if let Some(needed) = self
             .tier
             .uploads
@@ -112,6 +115,7 @@ impl UploadWorker {
         if segments.is_empty() {
             return Ok(NextRun::Soon);
         }
+
         let mut bytes = 0;
         segments.retain(|segment| {
             let has_room = bytes < DROP_BYTES;
@@ -154,11 +158,13 @@ impl UploadWorker {
             }
             looked => looked?,
         }
+
         if let Some((manifest, _)) = catalog.object
             && view.topic.replication_factor > 1
         {
             tier.confirm_shared(&self.tiering, manifest).await?;
         }
+
         let command = Command::DropLocal {
             partition: self.id,
             segments: segments.iter().map(|segment| segment.id).collect(),
@@ -170,6 +176,7 @@ impl UploadWorker {
             }
             answer => answer?,
         };
+
         tracing::info!(
             partition = %self.tiering.node.partition_name(self.id),
             segments = segments.len(),
@@ -189,6 +196,7 @@ impl UploadWorker {
         let (Some(first), Some(last)) = (segments.first(), segments.last()) else {
             return Ok(());
         };
+
         let env = &self.tiering.node.env;
         let store = &*self.store;
         let offsets = first.base..last.base.next();
@@ -200,6 +208,7 @@ impl UploadWorker {
                     .verified
                     .contains_key(&(entry.pack, entry.position))
         });
+
         let packs: Vec<&[Entry]> = entries
             .chunk_by(|one, next| one.pack == next.pack)
             .collect();
@@ -216,6 +225,7 @@ impl UploadWorker {
             }
             self.local.note_verified(pack, env.now());
         }
+
         Ok(())
     }
 
@@ -235,9 +245,11 @@ impl UploadWorker {
         let (Some(first), Some(last)) = (tiered.first(), tiered.last()) else {
             return Ok(());
         };
+
         if let Some((key, digest)) = catalog.object {
             Manifest::load(store, key, Some(digest)).await?;
         }
+
         let offsets = first.base..last.base.next();
         let entries = catalog.entries_in(offsets, store).await?;
         if !entries
@@ -247,6 +259,7 @@ impl UploadWorker {
         {
             return Err(DutyError::NotInManifest(first.base));
         }
+
         let known = self.handle.state.lock().suspects.clone();
         let local = entries.iter().filter(|entry| is_on_a_broker(record, entry));
         let ends: BTreeMap<Key, u64> = local
@@ -262,6 +275,7 @@ impl UploadWorker {
                 return Err(Flaw::Truncated.of(key).into());
             }
         }
+
         Ok(())
     }
 }

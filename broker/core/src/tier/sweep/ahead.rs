@@ -50,6 +50,7 @@ impl UploadWorker {
             (state.is_ahead, state.is_checked) = (false, true);
             return Ok(());
         };
+
         // The writer of those objects may have had a newer image.
         self.tiering.node.metadata.barrier().await?;
         let fresh = self.view()?;
@@ -58,6 +59,7 @@ impl UploadWorker {
         {
             return Err(DutyError::Stale);
         }
+
         self.sweep.due = None;
         self.deletions = Deletions::default();
         if !std::mem::replace(&mut self.handle.state.lock().is_ahead, true) {
@@ -82,6 +84,7 @@ impl UploadWorker {
         if !self.sweep.is_store_unknown() {
             return Ok(false);
         }
+
         let record = &*view.record;
         // A manifest is deleted only after the next manifest was committed.
         let named = record
@@ -93,10 +96,12 @@ impl UploadWorker {
             .clone()
             .filter(|catalog| catalog.object.is_some());
         let committed = catalog.as_ref().map(|catalog| &catalog.manifest.topic);
+
         for (key, bytes) in survey.next_commit() {
             if self.sweep.explained.contains(&key) {
                 continue;
             }
+
             let mut entries = Vec::new();
             let mut is_lost = false;
             let mut change = None;
@@ -115,6 +120,7 @@ impl UploadWorker {
                     );
                 }),
             };
+
             self.sweep.lost_change = change;
             if is_lost || !entries.iter().all(|entry| is_known(record, entry)) {
                 return Ok(true);
@@ -125,6 +131,7 @@ impl UploadWorker {
             }
             self.sweep.explained.insert(key);
         }
+
         self.sweep.explained = BTreeSet::new();
         Ok(false)
     }

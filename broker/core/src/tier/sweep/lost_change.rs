@@ -50,6 +50,7 @@ fn lost_detail(now: &Details, committed: Option<&Details>, next: &Details) -> Op
         let bytes = retention.bytes;
         return Some(format!("retention.ms={ms} and retention.bytes={bytes}"));
     }
+
     let former = committed
         .iter()
         .flat_map(|committed| &committed.overflow_levels);
@@ -61,6 +62,7 @@ fn lost_detail(now: &Details, committed: Option<&Details>, next: &Details) -> Op
     {
         return Some(format!("the first MQTT level {level:?}"));
     }
+
     let former = committed.iter().flat_map(|committed| &committed.routes);
     let former: BTreeSet<u64> = former.map(|route| route.added.version).collect();
     let mut routes = next.routes.iter();

@@ -166,6 +166,7 @@ impl UploadWorker {
             Err(damage) => (None, Some(damage)),
             Ok(named) => (named, None),
         };
+
         let mut survey = Survey::new(view.record.tier_seq(), named);
         let prefix = Key::partition_prefix(self.id);
         let mut inherited = Inherited::new(view.record.tier_seq());
@@ -175,11 +176,13 @@ impl UploadWorker {
         };
         list(&*self.store, &prefix, visit).await?;
         self.check_not_ahead(view, &survey).await?;
+
         let missing = survey.missing().map(|key| Flaw::Missing.of(key));
         let flawed: Vec<_> = damage.iter().cloned().chain(missing).collect();
         for error in &flawed {
             self.confirm_damage(view, error).await?;
         }
+
         // A new leader does not know how long the previous leader has already delayed a deletion.
         let is_first = self.sweep.is_store_unknown() && !self.sweep.is_turned_off;
         let delay = if is_first {
@@ -192,16 +195,19 @@ impl UploadWorker {
         } else {
             round(&self.tiering.node.config).min(self.sweep_interval())
         };
+
         let leftovers = survey.leftovers();
         let mut orphans = survey.into_orphans();
         inherited.spare_corrupt(&*self.store, &mut orphans).await?;
         let now = self.tiering.node.env.now();
         self.sweep.due = Some(now.saturating_add(pause));
         self.sweep.leftovers = leftovers;
+
         let untiered = view.record.untiered().last().and_then(|last| last.end);
         let untiered = untiered.filter(|_| view.topic.is_tiered());
         let due = now.saturating_add(delay).max(self.sweep.needed_until);
         self.deletions.add_orphans(due, untiered, orphans);
+
         if damage.is_some() {
             self.sweep_soon();
         }

@@ -35,11 +35,13 @@ pub(in crate::tier) async fn empty_deleted_topics(tiering: Arc<Tiering>, tier: A
     let mut changes = node.metadata.changes();
     let mut leadership = node.metadata.leadership();
     let mut topics = BTreeMap::<TopicId, DeletionProgress>::new();
+
     loop {
         tier.wait_up().await;
         changes.mark_unchanged();
         let deleted = node.image().tier.deleted_topics.clone();
         topics.retain(|id, _| deleted.contains(id));
+
         let mut next = node.env.now().saturating_add(round(&node.config));
         for id in &deleted {
             if !leadership.borrow_and_update().leads || tier.store().is_err() {
@@ -52,6 +54,7 @@ pub(in crate::tier) async fn empty_deleted_topics(tiering: Arc<Tiering>, tier: A
             }
             next = next.min(progress.due);
         }
+
         // The only metadata change that matters is a change of the deleted topics.
         let deletion = changes.wait_for(|_| !node.image().tier.deleted_topics.ptr_eq(&deleted));
         let is_closed = tokio::select! {

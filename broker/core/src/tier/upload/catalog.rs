@@ -111,6 +111,7 @@ impl Catalog {
         if manifest.segments() == self.manifest.segments() {
             return Ok((manifest, BTreeSet::new()));
         }
+
         let paged = manifest.pages().first().map(|page| page.base);
         let first_kept = paged.or_else(|| Some(manifest.entries().first()?.base));
         // A pack holds neighbouring segments, but after a restore the entries of two packs may
@@ -123,12 +124,14 @@ impl Catalog {
             Err(ObjectError::Damaged { .. }) => Vec::new(),
             entries => entries?,
         };
+
         let mut released: BTreeSet<Key> = entries.iter().map(|entry| entry.pack).collect();
         for entry in &entries {
             if first_kept.is_some_and(|first| entry.base >= first) {
                 released.remove(&entry.pack);
             }
         }
+
         let gone = self.manifest.pages().len() - manifest.pages().len();
         released.extend(self.manifest.pages().iter().take(gone).map(|page| page.key));
         Ok((manifest, released))
@@ -143,11 +146,13 @@ impl UploadWorker {
         if self.catalog_of(view).is_ok() {
             return Ok(());
         }
+
         let object = committed_object(&view.record)?;
         if self.catalog.take().is_some() {
             // Tiering was turned off, or another leader came and went unnoticed.
             self.sweep.start_over(object.is_none());
         }
+
         let catalog = match object {
             None => Catalog::empty(self, view, view.record.tier_end()),
             Some((key, digest)) => {

@@ -107,11 +107,13 @@ impl UploadWorker {
         if view.record.tier_seq() != base.seq {
             return Err(DutyError::Stale);
         }
+
         let seq = base.seq + 1;
         let log_start = view.record.log_start;
         let (mut manifest, mut released) = base.trimmed(log_start, store).await?;
         released.extend(base.object.map(|(key, _)| key));
         manifest.topic = describe(&view.image, &view.topic, &view.config);
+
         // If the log start has passed new segments meanwhile, the next commit trims those segments.
         let mut trimmed_to = log_start;
         let change = match change {
@@ -131,6 +133,7 @@ impl UploadWorker {
                 TierChange::Rewind(base)
             }
         };
+
         let env = &self.tiering.node.env;
         let written = manifest.write(env, store, seq, origin(env, &view.image));
         let written = written.await?;

@@ -126,8 +126,10 @@ pub(crate) fn start(tiering: &Arc<Tiering>) -> Result<(), prometheus::Error> {
     let Some(tier) = tiering.tier() else {
         return Ok(());
     };
+
     let metrics = CommitMetrics::register(&tiering.node.registry)?;
     notices::serve(tiering);
+
     let tiering = || tiering.clone();
     let tier = || tier.clone();
     spawn(
@@ -151,6 +153,7 @@ pub(crate) fn start(tiering: &Arc<Tiering>) -> Result<(), prometheus::Error> {
         "tier deleted topics",
         sweep::empty_deleted_topics(tiering(), tier()),
     );
+
     Ok(())
 }
 

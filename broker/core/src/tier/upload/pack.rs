@@ -32,6 +32,7 @@ impl UploadWorker {
         if let Err(next) = self.choose(view) {
             return next;
         }
+
         let tier = self.tier.clone();
         let _turn = tier.uploads.packs.acquire().await;
         // More segments may have been sealed during the wait.
@@ -42,11 +43,13 @@ impl UploadWorker {
             Ok(packs) => packs,
             Err(next) => return next,
         };
+
         // A backlog takes only the permits that no other partition waits for.
         let spare = (1..packs.len()).map_while(|_| tier.uploads.packs.try_acquire().ok());
         let spare: Vec<_> = spare.collect();
         packs.truncate(1 + spare.len());
         self.check_room(&packs.concat())?;
+
         let (entries, failure) = self.put_packs(&view, catalog.seq + 1, &packs).await;
         if let Some(last) = entries.last().copied() {
             let segments = entries.len();
@@ -62,6 +65,7 @@ impl UploadWorker {
                 "segments uploaded"
             );
         }
+
         failure.map_or(Ok(NextRun::Now), Err)
     }
 
@@ -81,6 +85,7 @@ impl UploadWorker {
             puts.push(self.put_pack(view, key, pack).boxed());
         }
         let results = join_all(puts).await;
+
         let mut entries = Vec::new();
         for (place, result) in results.into_iter().enumerate() {
             match result {
@@ -107,6 +112,7 @@ impl UploadWorker {
         let Some(first) = untiered.first().copied().filter(|_| is_enabled) else {
             return Err(Ok(NextRun::Round));
         };
+
         let waiting = self.waiting(view, &untiered);
         match plan(&waiting, self.tiering.node.config.tier.pack_bytes) {
             UploadPlan::Packs(counts) => {
@@ -129,6 +135,7 @@ impl UploadWorker {
         let stable_end = view.partition.ends().stable_end;
         let mut damages = self.tiering.node.log.damages();
         damages.retain(|damage| damage.partition == self.id);
+
         let unwanted = self.last_unwanted(view).map(|span| span.base);
         let wait_ms = self.tiering.node.config.tier.pack_wait_ms;
         let now_ms = self.tiering.node.env.wall_ms();
@@ -137,6 +144,7 @@ impl UploadWorker {
         let is_overdue = |sealed_ms| sealed_ms <= overdue_ms || sealed_ms > now_ms;
         let is_repacked = repack::compression(&view.image, &view.config).is_some();
         let released = self.handle.state.lock().released;
+
         let waiting = untiered.iter().map(|segment| {
             let place = local.partition_point(|info| info.base <= segment.base);
             let (until, later) = local.split_at(place);
@@ -144,12 +152,14 @@ impl UploadWorker {
                 .last()
                 .filter(|info| info.id == segment.id && info.held);
             let end = here.and_then(|info| info.end);
+
             // The log may not have opened the next segment yet.
             let age_ms = sealed_ms(later).map_or(0, |sealed_ms| now_ms.saturating_sub(sealed_ms));
             let awaits_repack = is_repacked
                 && (0..REPACK_WAIT_MS).contains(&age_ms)
                 && Some(segment.base) > released
                 && self.tier.uploads.repacks.request(&view.record, segment);
+
             UntieredSegment {
                 bytes: segment.bytes,
                 is_ready: !awaits_repack && end.is_some_and(|end| end <= stable_end),
@@ -198,12 +208,14 @@ impl UploadWorker {
                 digest: segment.digest.map(u128::from_be_bytes),
             });
         }
+
         let tier = self.tier.clone();
         let pace = move |bytes: u64| {
             let tier = tier.clone();
             let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
             async move { tier.uploads.throttle.take(bytes).await }
         };
+
         let written = write_pack(env, store, key, partition, &parts, pace).await;
         let entries = written.map_err(|error| match error {
             PackError::Store(error) => error.into(),

@@ -90,6 +90,7 @@ impl UploadWorker {
                 first.map(|entry| entry.base)
             }
         };
+
         let is_given_up = |damage: &Damage| {
             damage.partition == self.id
                 && from.is_some_and(|from| from <= damage.base)
@@ -108,6 +109,7 @@ impl UploadWorker {
             let damage = Box::new(damage);
             return Err(DutyError::AwaitsRepair { key, damage });
         }
+
         let change = from.and_then(|from| rewind_to(record, from));
         if key.kind == Kind::Pack && from.is_some() && change.is_none() {
             // The pack stays reported, which keeps the pack's segments on the brokers.

@@ -40,6 +40,7 @@ pub(super) async fn run(tiering: Arc<Tiering>, tier: Arc<Tier>, metrics: CommitM
                 handle.wake.notify_one();
             }
         }
+
         before = image;
         node.env.sleep(PAUSE).await;
         if changes.changed().await.is_err() {
@@ -70,6 +71,7 @@ fn changed(before: &Image, image: &Image, me: Member) -> Vec<PartitionId> {
         && before.sparkplug_metrics == image.sparkplug_metrics
         && before.feature_level == image.feature_level
         && before.schemas.keys().eq(image.schemas.keys());
+
     let mut changed = Vec::new();
     let ids = if has_same_context {
         image.changed_topics(before)
@@ -90,6 +92,7 @@ fn changed(before: &Image, image: &Image, me: Member) -> Vec<PartitionId> {
             .filter(is_alike)
             .into_iter()
             .flat_map(|old| &old.partitions);
+
         for (record, index) in topic.partitions.iter().zip(0..) {
             let is_same = old.next().is_some_and(|old| Arc::ptr_eq(old, record));
             if !is_same && leads(record, me) {
@@ -100,5 +103,6 @@ fn changed(before: &Image, image: &Image, me: Member) -> Vec<PartitionId> {
             }
         }
     }
+
     changed
 }

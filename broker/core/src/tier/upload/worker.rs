@@ -238,12 +238,14 @@ impl UploadWorker {
                 NextRun::After(after) => pause = pause.min(after),
                 NextRun::Round => {}
             }
+
             let is_prepared = duty != Duty::Prepare || next == NextRun::Round;
             if !is_prepared || self.in_doubt.is_some() || self.sweep.is_store_unknown() {
                 is_polling |= duty != Duty::Prepare;
                 break;
             }
         }
+
         if is_polling {
             return pause.min(poll.next(round));
         }
@@ -275,6 +277,7 @@ impl UploadWorker {
         if duty == Duty::Prepare {
             return self.prepare().boxed().await;
         }
+
         let catalog = self.catalog_of(&view)?;
         let turn = match duty {
             Duty::Sweep => self.sweep_if_due(&view, &catalog).boxed(),
@@ -326,12 +329,14 @@ impl UploadWorker {
         if is_loaded && self.in_doubt.is_none() && !self.sweep.is_store_unknown() {
             return Ok(NextRun::Round);
         }
+
         let tier = self.tier.clone();
         let _turn = tier.turn().await;
         if self.in_doubt.is_some() {
             self.settle().await?;
             return Ok(NextRun::Now);
         }
+
         let view = self.view()?;
         let damage = match self.load_catalog(&view).await {
             Err(ObjectError::Unavailable(why)) => return Err(ObjectError::Unavailable(why).into()),
@@ -344,6 +349,7 @@ impl UploadWorker {
             self.confirm_damage(&view, &damage).await?;
             self.start_over(&view, damage).await?;
         }
+
         Ok(NextRun::Now)
     }
 

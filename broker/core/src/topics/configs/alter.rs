@@ -49,6 +49,7 @@ impl ConfigAdmin {
         validate_only: bool,
     ) -> Result<(), TopicError> {
         check_ops(&ops)?;
+
         let image = self.node.image();
         let deleted = ops.iter().filter(|(_, op, _)| *op == AlterOp::Delete);
         let deleted: Vec<String> = deleted.map(|(name, ..)| name.clone()).collect();
@@ -61,6 +62,7 @@ impl ConfigAdmin {
                 return Err(TopicError::new(ErrorCode::InvalidRequest, message));
             }
         };
+
         if let Some(command) = command.filter(|_| !validate_only) {
             self.commit(command).await?;
             if let ConfigResource::Topic(name) = permit.get() {
@@ -115,6 +117,7 @@ impl ConfigAdmin {
             ConfigResource::Group(name) => image.group_configs.get(name),
             ConfigResource::BrokerLogger(_) => None,
         };
+
         let mut omitted: BTreeSet<&String> = layer
             .into_iter()
             .flat_map(|configs| configs.keys())
@@ -123,6 +126,7 @@ impl ConfigAdmin {
         for (name, _) in &configs {
             omitted.remove(name);
         }
+
         if matches!(resource, ConfigResource::Broker(_))
             && omitted.iter().any(|name| *name == MIN_INSYNC_CONFIG)
         {
@@ -131,6 +135,7 @@ impl ConfigAdmin {
                            include it, or use IncrementalAlterConfigs";
             return Err(TopicError::new(ErrorCode::InvalidConfig, message));
         }
+
         let deleted = omitted.into_iter();
         let deleted = deleted.map(|name| (name.clone(), AlterOp::Delete, None));
         let set = configs.into_iter();
@@ -150,6 +155,7 @@ impl ConfigAdmin {
             return Err(TopicError::new(ErrorCode::InvalidRequest, message));
         }
         check_name(name)?;
+
         let topic = TopicRef::Name(name).resolve(image);
         let layers = topic
             .as_ref()
@@ -160,6 +166,7 @@ impl ConfigAdmin {
             let present = layers.merged().remove(key.name);
             present.or_else(|| defaults.value_of(key.name))
         })?;
+
         if image.feature_level < FeatureLevel::V6 {
             // The metadata cannot record a reset yet, so a longer default becomes the topic's own.
             for (name, choice, default) in chosen_retentions(&layers, &delete, &defaults) {
@@ -168,6 +175,7 @@ impl ConfigAdmin {
                 }
             }
         }
+
         layers.alter(&set, &delete, image.feature_level);
         let after = choices::in_force(&layers, &defaults).merged();
         // Kafka reports an invalid value before an unknown topic.
@@ -175,6 +183,7 @@ impl ConfigAdmin {
         check_feature_level(image, &set)?;
         let topic = topic?;
         self.check_tiering(Some(&topic), &after)?;
+
         // Without an explicit policy, the topic would inherit the brokers' default.
         let policy = after.get(CLEANUP_POLICY);
         let is_compact = policy.is_some_and(|policy| policy.trim() == "compact");
@@ -185,6 +194,7 @@ impl ConfigAdmin {
             );
             return Err(TopicError::new(ErrorCode::InvalidConfig, message));
         }
+
         if let Some((name, value)) = disk_share::exemption(&self.partitions, &topic, &set, &after) {
             layers.chosen.entry(name).or_insert(value);
         }
@@ -208,6 +218,7 @@ impl ConfigAdmin {
                            topic or as the cluster default";
             return Err(TopicError::new(ErrorCode::InvalidConfig, message));
         }
+
         let Changes {
             mut set,
             mut delete,
@@ -219,6 +230,7 @@ impl ConfigAdmin {
             };
             dynamic.cloned().or_else(|| self.node.config.value_of(name))
         })?;
+
         if scope != Scope::Cluster && set.contains_key(PRODUCER_EXPIRY_MS) {
             // A replica that expires a producer early would, as the next leader, store that
             // producer's retry again.
@@ -226,6 +238,7 @@ impl ConfigAdmin {
                            the cluster default";
             return Err(TopicError::new(ErrorCode::InvalidConfig, message));
         }
+
         if let Some(value) = set.get_mut(RETENTION_MS) {
             normalize_retention(value)?;
         }
@@ -241,6 +254,7 @@ impl ConfigAdmin {
                 check_broker_value(image, name, value)?;
             }
         }
+
         if let Scope::Broker(broker) = scope {
             let is_idle = set.is_empty() && !image.per_broker_configs.contains_key(&broker);
             let command = Command::AlterPerBrokerConfigs {
@@ -255,6 +269,7 @@ impl ConfigAdmin {
             }
             return Ok((!is_idle).then_some(command));
         }
+
         // The metadata does not know the configuration file, so the file's value is stored in place
         // of a deletion.
         if let Some(at) = delete.iter().position(|name| name == MIN_INSYNC_CONFIG)
@@ -373,10 +388,12 @@ fn check_broker_value(image: &Image, name: &str, value: &str) -> Result<(), Topi
             ))),
         };
     }
+
     if let Some(in_ms) = derived::in_milliseconds(name) {
         let message = format!("cannot update config {name} dynamically: set {in_ms}");
         return Err(invalid(message));
     }
+
     let Some(key) = topic_key_of_synonym(name) else {
         return Err(invalid(static_keys::rejection(name)));
     };

@@ -67,11 +67,13 @@ pub(crate) fn layers_of(partitions: &Partitions, image: &Image, topic: &Topic) -
     if let Some(layers) = &topic.layers {
         return ConfigLayers::clone(layers);
     }
+
     let config = &partitions.node.config;
     let mut routes = image.mqtt_routes.all().iter();
     let is_for_mqtt = topic.origin == TopicOrigin::Mqtt
         || (topic.origin == TopicOrigin::AutoCreated
             && routes.any(|route| route.topic == topic.name));
+
     let choice = |name: &str| match name {
         _ if image.feature_level < FeatureLevel::V5 => None,
         MIN_INSYNC_CONFIG if topic.origin == TopicOrigin::Internal => Some("2".to_owned()),
@@ -84,6 +86,7 @@ pub(crate) fn layers_of(partitions: &Partitions, image: &Image, topic: &Topic) -
         _ if is_for_mqtt => for_mqtt(&config.mqtt, image).remove(name),
         _ => None,
     };
+
     ConfigLayers::split(topic.configs.clone(), |name, value| {
         choice(name).as_ref() == Some(value)
     })

@@ -83,6 +83,7 @@ impl ConfigAdmin {
         let resolved = self
             .partitions
             .resolve_topic_config(&overrides, is_internal);
+
         let is_shown = |key: &&TopicKey| {
             key.name != INTERNAL_SEGMENT_BYTES || overrides.contains_key(key.name)
         };
@@ -103,6 +104,7 @@ impl ConfigAdmin {
                 ))
                 .chain(inherited.unwrap_or_default())
                 .collect();
+
             ConfigEntry {
                 name: key.name.to_owned(),
                 value: shown(key.kind, resolved.value_of(key.name), &synonyms),
@@ -131,6 +133,7 @@ impl ConfigAdmin {
             }
             entry
         };
+
         let aliases = ALIASES.into_iter().filter_map(|(name, ours, kind)| {
             Some(ConfigEntry {
                 name: name.to_owned(),
@@ -138,6 +141,7 @@ impl ConfigAdmin {
                 ..entry(broker_key(ours)?)
             })
         });
+
         let entries = broker_keys().iter().map(entry).chain(aliases);
         entries.chain(self.derived_entries(image)).collect()
     }
@@ -160,6 +164,7 @@ impl ConfigAdmin {
         let own = own.and_then(|configs| configs.get(key.name));
         let cluster = image.broker_configs.get(key.name);
         let configured = self.node.config.configured_value_of(key.name);
+
         let layers = [
             (own, ConfigSource::DynamicBroker),
             (cluster, ConfigSource::DynamicDefaultBroker),

@@ -25,6 +25,7 @@ impl ConfigAdmin {
         group: &str,
     ) -> Result<Vec<ConfigEntry>, TopicError> {
         check_name(group)?;
+
         let entries = GROUP_KEYS.iter().map(|key| {
             let own = image.group_config(group, key.name);
             let value = key.in_force(&self.node.config.group, own).to_string();
@@ -45,6 +46,7 @@ impl ConfigAdmin {
                 synonyms,
             }
         });
+
         let words = WORD_KEYS.iter().map(|key| {
             let own = image.group_config(group, key.name);
             let set = own.map(|value| (value, ConfigSource::DynamicGroup));
@@ -63,6 +65,7 @@ impl ConfigAdmin {
                 synonyms: set.into_iter().chain([default]).map(synonym).collect(),
             }
         });
+
         let mut entries: Vec<_> = entries.chain(words).collect();
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
@@ -78,6 +81,7 @@ impl ConfigAdmin {
         check_name(group)?;
         let invalid = |message: String| Err(TopicError::new(ErrorCode::InvalidConfig, message));
         let config = &self.node.config.group;
+
         let mut set = std::collections::BTreeMap::new();
         let mut delete = Vec::new();
         for (name, op, value) in ops {
@@ -101,6 +105,7 @@ impl ConfigAdmin {
                 }
             }
         }
+
         let after = |key: &GroupKey| {
             let is_kept = !delete.iter().any(|name| name == key.name);
             let kept = image.group_config(group, key.name).filter(|_| is_kept);
@@ -116,12 +121,14 @@ impl ConfigAdmin {
                 return invalid(format!("{session} must be greater than {interval}"));
             }
         }
+
         let is_new = !set.is_empty() && !image.group_configs.contains_key(group);
         if is_new && image.group_configs.len() >= GROUP_CONFIGS_MAX {
             return invalid(format!(
                 "at most {GROUP_CONFIGS_MAX} groups may have configs"
             ));
         }
+
         let group = group.to_owned();
         let command = Command::AlterGroupConfigs { group, set, delete };
         if command.feature_level() > image.feature_level {

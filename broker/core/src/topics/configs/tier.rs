@@ -52,6 +52,7 @@ impl ConfigAdmin {
                 Ok(())
             };
         }
+
         // The retention of an already tiered topic can still be changed.
         if !was_tiered && !self.node.config.tier.enable {
             return invalid(
@@ -65,6 +66,7 @@ impl ConfigAdmin {
         if config.cleanup.compact {
             return invalid(ApplyError::TieredAndCompacted.to_string());
         }
+
         check_local_retention(&config, configs)
     }
 }

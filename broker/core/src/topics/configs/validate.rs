@@ -50,6 +50,7 @@ fn feature_level(name: &str, value: &str) -> FeatureLevel {
         let mut ids = item.trim().split(':');
         ids.all(|id| id.parse::<i32>().is_ok())
     };
+
     let is_v2 = match name {
         INTERNAL_SEGMENT_BYTES | "mqtt.retained" => true,
         "cleanup.policy" => value.is_empty(),
@@ -66,6 +67,7 @@ fn feature_level(name: &str, value: &str) -> FeatureLevel {
         }
         _ => false,
     };
+
     if name == DELETION_PROTECTION_CONFIG || name == HISTORY_COMPRESSION_CONFIG {
         FeatureLevel::V3
     } else if is_v2 {

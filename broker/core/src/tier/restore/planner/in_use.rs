@@ -58,10 +58,12 @@ pub fn check_route_fits(
             filter: older.pattern.filter().to_owned(),
         });
     }
+
     let mut active = image.mqtt_routes.active();
     if active.any(|other| other.pattern.plain() == route.pattern.plain()) {
         return Ok(());
     }
+
     let Some(loser) = loser(image, route, loses_topics, counts) else {
         return Ok(());
     };

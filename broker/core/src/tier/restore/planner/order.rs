@@ -54,6 +54,7 @@ pub(super) fn check(
     if image.feature_level < FeatureLevel::V3 {
         return Ok(());
     }
+
     let steps = restore_order(image, source);
     let version_here = |&(at, _, step): &Step<'_>| {
         let added = existing(at)?;
@@ -69,6 +70,7 @@ pub(super) fn check(
     if keeps_order(&versions, is_partial) {
         return Ok(());
     }
+
     let crossed = || {
         topics
             .iter()

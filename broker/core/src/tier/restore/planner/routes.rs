@@ -170,6 +170,7 @@ fn missing_offsets(table: &RouteTable, route: &MqttRoute, present: u64) -> Optio
             .offsets
             .retain(|id, _| !known.offsets.contains_key(id));
     }
+
     let lacks_some = !route.added.offsets.is_empty() || !route.last_change().offsets.is_empty();
     lacks_some.then_some(RouteChange::Restore {
         expected: table.version(),
