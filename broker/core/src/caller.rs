@@ -102,6 +102,8 @@ impl Caller {
 
     /// Whether the login service has admitted this caller.
     pub fn is_of_service(&self) -> bool {
-        (self.login_rights.as_ref()).is_some_and(|rights| rights.is_of_service)
+        self.login_rights
+            .as_ref()
+            .is_some_and(|rights| rights.is_of_service)
     }
 }

@@ -68,10 +68,13 @@ pub fn source_of(format: SchemaFormat, version: &SchemaVersion) -> Source {
 }
 
 fn compile(settings: &TopicSchema, version: &SchemaVersion) -> Result<CompiledVersion, String> {
-    let schema = Schema::compile(&source_of(settings.format, version));
-    let schema = schema.map_err(|error| error.to_string())?;
+    let schema =
+        Schema::compile(&source_of(settings.format, version)).map_err(|error| error.to_string())?;
+
     let mut frame = None;
-    if let Some(id) = version.id.filter(|_| settings.frame) {
+    if settings.frame
+        && let Some(id) = version.id
+    {
         let prefix = schema.prefix(id);
         let mark =
             FrameMark::new(prefix.len()).ok_or("the message is nested too deeply to frame")?;

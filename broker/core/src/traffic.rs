@@ -36,8 +36,10 @@ pub struct TopicTraffic(DashMap<TopicId, TopicCounters, FxBuildHasher>);
 impl TopicTraffic {
     /// Counts records that are sent to a client.
     pub fn sent(&self, topic: TopicId, records: u64, bytes: u64) {
-        let flow = self.0.get(&topic);
-        let flow = flow.unwrap_or_else(|| self.0.entry(topic).or_default().downgrade());
+        let flow = self
+            .0
+            .get(&topic)
+            .unwrap_or_else(|| self.0.entry(topic).or_default().downgrade());
         flow.records_out.fetch_add(records, Ordering::Relaxed);
         flow.bytes_out.fetch_add(bytes, Ordering::Relaxed);
     }

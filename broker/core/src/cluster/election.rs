@@ -44,8 +44,10 @@ pub fn replicas_of(image: &Image, topic: &Topic, index: usize) -> Vec<BrokerId> 
         return Vec::new();
     };
 
-    let open = record.active().map(|open| open.replicas.clone());
-    let mut replicas = open.unwrap_or_default();
+    let mut replicas = record
+        .active()
+        .map(|open| open.replicas.clone())
+        .unwrap_or_default();
     let wanted = record.replication_factor(topic);
 
     if let Some(reassignment) = Reassignment::of(record) {
@@ -59,10 +61,11 @@ pub fn replicas_of(image: &Image, topic: &Topic, index: usize) -> Vec<BrokerId> 
     }
 
     if replicas.len() < wanted {
-        let others = data_brokers(image)
+        let mut others: Vec<BrokerId> = data_brokers(image)
             .filter(|broker| broker.stays())
-            .map(|broker| broker.id);
-        let mut others: Vec<BrokerId> = others.filter(|id| !replicas.contains(id)).collect();
+            .map(|broker| broker.id)
+            .filter(|id| !replicas.contains(id))
+            .collect();
         others.sort_by_key(|id| Some(*id) != record.preferred_leader);
         others.truncate(wanted - replicas.len());
         replicas.extend(others);
@@ -233,8 +236,9 @@ impl ClusterAdmin {
         }
 
         for id in partitions {
-            let outcome = outcomes.entry(*id);
-            outcome.or_insert_with(|| Err(ErrorCode::RequestTimedOut.into()));
+            outcomes
+                .entry(*id)
+                .or_insert_with(|| Err(ErrorCode::RequestTimedOut.into()));
         }
         Ok(outcomes)
     }

@@ -26,17 +26,26 @@ impl ClusterAdmin {
         let fs = self.node.env.fs.clone();
         let dir = self.node.config.data_dir.clone();
         let path = std::path::absolute(&dir).unwrap_or_else(|_| dir.clone());
-        let space = self.node.env.blocking("disk space", move || fs.space(&dir));
-        let space = space.await.and_then(Result::ok);
+        let space = self
+            .node
+            .env
+            .blocking("disk space", move || fs.space(&dir))
+            .await
+            .and_then(Result::ok);
+
         let partitions = self
             .node
             .replication
             .all_held()
             .into_iter()
             .map(|partition| {
-                let segments = partition.segments().into_iter();
-                let held = segments.filter(|segment| segment.held);
-                (partition.id(), held.map(|segment| segment.bytes).sum())
+                let held_bytes = partition
+                    .segments()
+                    .into_iter()
+                    .filter(|segment| segment.held)
+                    .map(|segment| segment.bytes)
+                    .sum();
+                (partition.id(), held_bytes)
             });
 
         LogDir {

@@ -56,8 +56,10 @@ pub(super) fn describe_here(admin: &ClusterAdmin) -> Option<Quorum> {
     let now = admin.node.env.host_wall_ms();
     let replicas = status.members.into_iter().map(|member| {
         let is_leader = member.node == leader;
-        let matched = member.matched.filter(|index| *index > 0);
-        let matched = matched.max(is_leader.then_some(committed));
+        let matched = member
+            .matched
+            .filter(|index| *index > 0)
+            .max(is_leader.then_some(committed));
         QuorumReplica {
             id: member.node,
             is_voter: member.voter,

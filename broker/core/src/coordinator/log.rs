@@ -203,8 +203,11 @@ impl StateLog for InternalTopic {
             };
 
             let partition = self.core.writable_partition(id)?;
-            let ticket = partition.append(append).await;
-            let ticket = ticket.map_err(|error| code_of(&error))?;
+            let ticket = partition
+                .append(append)
+                .await
+                .map_err(|error| code_of(&error))?;
+
             // A single replica has no timeout, because a slow disk finishes eventually. Other
             // replicas may be gone permanently.
             let limit = (self.core.replica_count(id) > 1).then_some(STORE_LIMIT);

@@ -96,8 +96,8 @@ impl BatchKind {
     fn of(batch: &[u8], decompressed_bytes_max: usize) -> Result<Self, BatchError> {
         let header = BatchHeader::parse(batch)?;
         if header.attributes.is_control() {
-            let control = control_type(batch, decompressed_bytes_max)?;
-            let control = control.unwrap_or(ControlType::Other(-1));
+            let control =
+                control_type(batch, decompressed_bytes_max)?.unwrap_or(ControlType::Other(-1));
             return Ok(Self::Marker(header.producer_id, control));
         }
         Ok(if header.attributes.is_transactional() {
@@ -341,8 +341,10 @@ impl InternalTopic {
             at_least_one_batch: true,
             end,
         };
-        let chunk = reader.read(read).await;
-        let chunk = chunk.map_err(|error| self.broken(index, &error))?;
+        let chunk = reader
+            .read(read)
+            .await
+            .map_err(|error| self.broken(index, &error))?;
         for batch in chunk.batches.into_iter().flat_map(Batches::new) {
             let (_, bytes) = batch.map_err(|error| self.broken(index, &error))?;
             self.replay_batch(index, &bytes, from, each)?;
@@ -417,7 +419,9 @@ impl InternalTopic {
         for record in records.iter() {
             let record = record.map_err(|error| self.broken(index, &error))?;
             // Records without a key are skipped. The first batch may begin before `from`.
-            if let Some(key) = record.key.filter(|_| record.offset >= from) {
+            if let Some(key) = record.key
+                && record.offset >= from
+            {
                 each(ReplayRecord {
                     offset: record.offset,
                     key,

@@ -73,11 +73,12 @@ pub fn follow_leadership<C: Coordinated>(coordinator: &Arc<C>) {
     let standbys = Standbys::new();
 
     let follow = standby::follow(coordinator.clone(), standbys.clone());
-    let follow = log.stop().clone().run_until_cancelled_owned(follow);
-    let follow = async move {
-        follow.await;
+    let follow_until_stop = log.stop().clone().run_until_cancelled_owned(follow);
+    let standby_task = async move {
+        follow_until_stop.await;
     };
-    log.spawn("coordinator standby", Box::pin(follow));
+    log.spawn("coordinator standby", Box::pin(standby_task));
+
     let run = async move {
         let runtime = task.runtime();
         let mut restore = runtime.log.restore();
@@ -219,9 +220,10 @@ impl Runtime {
     /// function.
     pub fn coordinator_of(&self, key: &str) -> Result<BrokerId, ErrorCode> {
         let index = self.log.partition_of(key);
-        let leader = self.log.coordinator(index);
-        let leader = leader.filter(|_| !self.terms.is_broken(index));
-        leader.ok_or(ErrorCode::CoordinatorNotAvailable)
+        match self.log.coordinator(index) {
+            Some(leader) if !self.terms.is_broken(index) => Ok(leader),
+            _ => Err(ErrorCode::CoordinatorNotAvailable),
+        }
     }
 
     /// Returns the term in which `key` is served. Fails if this node does not coordinate the key,

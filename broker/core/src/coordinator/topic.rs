@@ -78,11 +78,12 @@ impl InternalTopic {
         own: &'a [(&'a str, &'a str)],
     ) -> BoxFuture<'a, Result<Self, BrokerError>> {
         Box::pin(async move {
-            let topic = ensure(core, || new_topic(name, partitions, own));
-            let topic = topic.await.map_err(|error| BrokerError::Internal {
-                topic: name.to_owned(),
-                code: error.code,
-            })?;
+            let topic = ensure(core, || new_topic(name, partitions, own))
+                .await
+                .map_err(|error| BrokerError::Internal {
+                    topic: name.to_owned(),
+                    code: error.code,
+                })?;
             Ok(Self::of(core, name, &topic))
         })
     }

@@ -146,8 +146,10 @@ impl Core {
                 TopicConfigs::new(deps.config.clone(), deps.metadata.clone(), disk_bytes);
             let topic_configs = Arc::new(topic_configs);
 
-            let listeners = deps.listeners.into_iter();
-            let listeners = listeners.map(|(name, (host, port))| (name, Endpoint { host, port }));
+            let listeners = deps
+                .listeners
+                .into_iter()
+                .map(|(name, (host, port))| (name, Endpoint { host, port }));
             let replication = Replication::start(ReplicationDeps {
                 env: deps.env.clone(),
                 config: deps.config.clone(),
@@ -341,8 +343,7 @@ impl Core {
             all.insert(0, text.to_owned());
         }
 
-        let damages = self.log.damages().into_iter();
-        all.extend(damages.map(|damage| {
+        all.extend(self.log.damages().into_iter().map(|damage| {
             let name = image.partition_name(damage.partition);
             format!("partition {name}: {damage}")
         }));

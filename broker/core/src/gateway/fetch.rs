@@ -55,8 +55,10 @@ impl Gateway {
         let image = self.node.image();
         let topic = topic.resolve(&image)?.id;
         let id = PartitionId { topic, index };
-        let record = image.partition(id);
-        let record = record.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+        let record = image
+            .partition(id)
+            .ok_or(ErrorCode::UnknownTopicOrPartition)?;
+
         let open = leader_of(&image, record).and(record.active());
         let leader = open.ok_or(ErrorCode::NotLeaderOrFollower)?.leader_member();
         check_epoch(record, leader, current_leader_epoch)?;

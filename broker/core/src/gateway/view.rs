@@ -77,8 +77,10 @@ impl Gateway {
             // advertises itself.
             let id = self.node.node_id();
             let image = self.node.image();
-            let own = image.brokers.get(&id);
-            let own = own.and_then(|me| me.listeners.get(listener));
+            let own = image
+                .brokers
+                .get(&id)
+                .and_then(|me| me.listeners.get(listener));
             gateways.extend(own.map(|endpoint| BrokerEndpoint {
                 id,
                 host: endpoint.host.clone(),

@@ -322,11 +322,16 @@ impl FetchPartition {
         {
             return here.saturating_add(tier.bytes);
         }
+
+        if here == 0 {
+            return 0;
+        }
+
         // The log does not know the size of a segment that is missing locally.
         let segments = &self.record.segments;
         let found = segments.binary_search_by(|segment| segment.base.cmp(&from));
         let at = found.unwrap_or_else(|next| next.saturating_sub(1));
-        let sealed = segments.get(at).filter(|_| here > 0);
+        let sealed = segments.get(at);
         here.max(sealed.map_or(0, |segment| bytes_left(segment, from)))
     }
 

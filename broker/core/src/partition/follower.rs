@@ -21,8 +21,10 @@ fn nearby<'a>(
     rack: &'a str,
     from: Offset,
 ) -> impl Iterator<Item = BrokerId> + use<'a> {
-    let open = record.active();
-    let open = open.filter(|open| open.state == SegmentState::Active && from >= record.log_start);
+    let open = record
+        .active()
+        .filter(|open| open.state == SegmentState::Active && from >= record.log_start);
+
     let found = record
         .segments
         .binary_search_by(|segment| segment.base.cmp(&from));

@@ -153,8 +153,11 @@ impl FetchPath {
             OffsetQuery::Earliest if is_only_stored(&record, log_start) => {
                 // While the store is down, consumers still get the start offset, but without an
                 // epoch.
-                let located = self.tiering.locate_stored(id, log_start).await;
-                let located = located.unwrap_or(Some((log_start, LeaderEpoch::NONE)));
+                let located = self
+                    .tiering
+                    .locate_stored(id, log_start)
+                    .await
+                    .unwrap_or(Some((log_start, LeaderEpoch::NONE)));
                 return Ok(match located {
                     Some((offset, epoch)) => FoundOffset {
                         offset,

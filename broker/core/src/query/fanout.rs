@@ -110,9 +110,11 @@ pub async fn ask_each<R: Responder>(
     responder: &Arc<R>,
     requests: Vec<(BrokerId, R::Request)>,
 ) -> Answers<R::Answer> {
-    let started = requests.into_iter();
-    let started = started.map(|(node, request)| (node.0, start(responder, node, request)));
-    let started: Vec<_> = started.collect();
+    let started: Vec<_> = requests
+        .into_iter()
+        .map(|(node, request)| (node.0, start(responder, node, request)))
+        .collect();
+
     let mut answered = Vec::new();
     let mut unreachable = Vec::new();
     for (node, answer) in started {
@@ -182,8 +184,9 @@ async fn call<R: Responder>(
         return Err(not_sent("node is fenced"));
     }
 
-    let access = core.access();
-    let access = access.ok_or_else(|| not_sent("this node has no cluster.listen"))?;
+    let access = core
+        .access()
+        .ok_or_else(|| not_sent("this node has no cluster.listen"))?;
     let peers = access.peers();
     let called = peers.call_when_free(node, R::SERVICE, encode(&request), ANSWER_WAIT);
     let body = called.await.map_err(|error| match error {
@@ -229,8 +232,10 @@ impl<T> Answers<T> {
             return Err(Error::NotFound(missing.to_owned()));
         }
 
-        let nodes = self.unreachable.iter();
-        let nodes = nodes.map(|one| format!("node {}: {}", one.node, one.error));
+        let nodes = self
+            .unreachable
+            .iter()
+            .map(|one| format!("node {}: {}", one.node, one.error));
         Err(Error::Unavailable(format!(
             "{missing} at the nodes that answered; {}",
             nodes.collect::<Vec<_>>().join("; ")

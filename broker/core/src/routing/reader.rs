@@ -294,7 +294,12 @@ impl Reader {
     /// cannot use the tail.
     pub(crate) fn tail_bytes(&self, from: Offset, end: Offset) -> Option<u64> {
         let tail = self.tail.as_ref()?;
-        tail.bytes(from, end).filter(|_| !tail.is_partial_at(from))
+        let bytes = tail.bytes(from, end)?;
+        if tail.is_partial_at(from) {
+            return None;
+        }
+
+        Some(bytes)
     }
 
     /// Returns the tail's records from `read.from` on, if the leader has omitted some of those
@@ -416,7 +421,9 @@ impl Reader {
         let read = Read { end, ..read };
         let is_leader =
             || self.routing.access().is_none() || self.routing.partitions.leads(self.id);
-        if let Some(here) = self.local().filter(|_| read.from < end || is_leader()) {
+        if let Some(here) = self.local()
+            && (read.from < end || is_leader())
+        {
             return self
                 .routing
                 .read_replica_isolated(here, read, isolation)
@@ -441,7 +448,11 @@ impl Reader {
     /// Returns the local replica if this reader has no tail. With a tail, the open segment is on
     /// other nodes, and the local dictionaries are of no use.
     pub fn local(&self) -> Option<&Partition> {
-        self.here.as_ref().filter(|_| self.tail.is_none())
+        if self.tail.is_some() {
+            return None;
+        }
+
+        self.here.as_ref()
     }
 
     /// Wakes `notify` whenever the committed end moves, until the returned subscription is dropped.

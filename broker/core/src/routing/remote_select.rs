@@ -91,8 +91,15 @@ impl SelectRequest {
     pub(super) async fn answer(self, routing: &Arc<Routing>) -> Reply {
         let not_here = || Code::NotHere.with("this node cannot read the segment");
         let opening = routing.reader_when_open(self.partition);
-        let reader = routing.node.env.timeout(OPEN_WAIT, opening).await;
-        let reader = reader.ok().and_then(Result::ok).ok_or_else(not_here)?;
+        let reader = routing
+            .node
+            .env
+            .timeout(OPEN_WAIT, opening)
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .ok_or_else(not_here)?;
+
         let offsets = self.read.from..self.read.end;
         if routing
             .node
@@ -104,8 +111,12 @@ impl SelectRequest {
             return Err(Code::NotReady.with("this node knows other MQTT routes"));
         }
 
-        let view = reader.readable_view(self.read.from).await;
-        let view = view.ok().flatten().ok_or_else(not_here)?;
+        let view = reader
+            .readable_view(self.read.from)
+            .await
+            .ok()
+            .flatten()
+            .ok_or_else(not_here)?;
         let env = &routing.node.env;
         let memory = reserve_read(env, self.read.bytes_max);
         let read = Read {
@@ -146,7 +157,11 @@ impl Reader {
             partition: self.id,
             read,
             isolation,
-            fingerprint: (routing.node.log.selector()).fingerprint(self.id, read.from..read.end)?,
+            fingerprint: routing
+                .node
+                .log
+                .selector()
+                .fingerprint(self.id, read.from..read.end)?,
             filters: filters.clone(),
         };
         let body = question.encode()?;
@@ -178,17 +193,22 @@ fn candidates(image: &Image, id: PartitionId, from: Offset) -> Option<Vec<Broker
     let record = image.partition(id)?;
     let segment = segment_at(record, from)?;
     if from < record.local_start() {
+        if from >= record.tier_end() {
+            return None;
+        }
         // The leader reads the object store for a node that has tiering off.
-        let leader = record.active().filter(|_| from < record.tier_end())?.leader;
-        return Some(vec![leader]);
+        return Some(vec![record.active()?.leader]);
     }
 
     if segment.state == SegmentState::Sealed {
         return Some(holders(image, record, from).collect());
     }
 
-    let followers = segment.replicas.iter().copied();
-    let followers = followers.filter(|node| *node != segment.leader);
+    let followers = segment
+        .replicas
+        .iter()
+        .copied()
+        .filter(|node| *node != segment.leader);
     Some(std::iter::once(segment.leader).chain(followers).collect())
 }
 

@@ -79,7 +79,10 @@ impl Rounds {
 
     /// Counts publishes of quiet clients that go to `leader`.
     pub(super) fn count(&self, leader: BrokerId, publishes: usize) {
-        let Some(pacer) = self.pacer.get().filter(|_| publishes > 0) else {
+        if publishes == 0 {
+            return;
+        }
+        let Some(pacer) = self.pacer.get() else {
             return;
         };
 

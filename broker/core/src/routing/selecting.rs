@@ -50,7 +50,12 @@ impl Reader {
     /// caller must check afterwards that the node knew every change of the routes.
     pub fn skip_unmatched(&self, filters: &LabelFilters, range: Range<Offset>) -> Offset {
         match &self.here {
-            Some(here) => (self.routing.node.log.selector()).skip_unmatched(here, filters, range),
+            Some(here) => self
+                .routing
+                .node
+                .log
+                .selector()
+                .skip_unmatched(here, filters, range),
             None => range.start,
         }
     }
@@ -169,7 +174,11 @@ impl Reader {
     fn remote_view(&self, from: Offset, committed_end: Offset) -> Option<SegmentView> {
         let image = self.routing.node.image();
         let record = image.partition(self.id)?;
-        let segment = segment_at(record, from).filter(|_| !is_only_stored(record, from))?;
+        let segment = segment_at(record, from)?;
+        if is_only_stored(record, from) {
+            return None;
+        }
+
         let end = segment.end.unwrap_or(committed_end).min(committed_end);
         let offsets = segment.base..end;
         Some(SegmentView::elsewhere(self.id, segment.id, offsets, None))

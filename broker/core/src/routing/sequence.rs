@@ -50,14 +50,16 @@ impl BatchSequencer {
             return Err(OutOfTurn::Stale);
         }
 
-        let chain = match batch.predecessor.map(|number| (this.0, number)) {
+        let candidate = match batch.predecessor.map(|number| (this.0, number)) {
             None => Some(AppendChain::default()),
             Some(named) if named > self.newest => return Err(OutOfTurn::Early),
             Some(named) if named == self.newest => self.chain.clone(),
             Some(_) => None,
         };
-        let chain = chain.filter(|chain| chain.failure().is_none());
-        let chain = chain.ok_or(OutOfTurn::Gap)?;
+        let chain = candidate
+            .filter(|chain| chain.failure().is_none())
+            .ok_or(OutOfTurn::Gap)?;
+
         (self.newest, self.chain) = (this, None);
         Ok(chain)
     }

@@ -64,8 +64,10 @@ async fn reply(routing: Weak<Routing>, call: Incoming) -> Reply {
         },
         ReadRequest::OffsetAt(id, at_least) => {
             let partition = routing.node.log.partition(id).ok_or_else(not_here)?;
-            let offset = routing.offset_in(&partition, at_least).await;
-            let offset = offset.ok_or_else(|| Code::ReadFailed.with("read failed"))?;
+            let offset = routing
+                .offset_in(&partition, at_least)
+                .await
+                .ok_or_else(|| Code::ReadFailed.with("read failed"))?;
             Ok(Answer::empty(partition.ends(), offset).encode())
         }
         ReadRequest::Read {

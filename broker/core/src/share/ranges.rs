@@ -96,12 +96,14 @@ impl Ledger {
             .acquired
             .iter()
             .map(|(at, acquired)| (at, &acquired.history));
-        let all = acquired.chain(partition.released.iter());
-        let all = all.map(|(offsets, history)| Pending {
-            offsets,
-            deliveries: history.deliveries,
-        });
-        let mut pending: Vec<_> = all.collect();
+        let mut pending: Vec<_> = acquired
+            .chain(partition.released.iter())
+            .map(|(offsets, history)| Pending {
+                offsets,
+                deliveries: history.deliveries,
+            })
+            .collect();
+
         pending.sort_unstable_by_key(|run| run.offsets.start);
         pending.dedup_by(|next, before| {
             let joins =

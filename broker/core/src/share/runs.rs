@@ -40,8 +40,11 @@ impl<T: Clone + PartialEq> Runs<T> {
             return None;
         }
 
-        let before = self.0.range(..=within.start).next_back();
-        let before = before.filter(|(_, (end, _))| *end > within.start);
+        let before = self
+            .0
+            .range(..=within.start)
+            .next_back()
+            .filter(|(_, (end, _))| *end > within.start);
         let (start, (end, value)) = before.or_else(|| self.0.range(within.clone()).next())?;
         Some((within.start.max(*start)..within.end.min(*end), value))
     }

@@ -75,8 +75,9 @@ async fn search(
     segment: SegmentId,
     named: &BTreeSet<Key>,
 ) -> Result<Vec<Entry>, ObjectError> {
-    let listed = list_partitions(store, &Key::partition_prefix(id)).await;
-    let mut listed = listed.map_err(|error| ObjectError::Unavailable(error.to_string()))?;
+    let mut listed = list_partitions(store, &Key::partition_prefix(id))
+        .await
+        .map_err(|error| ObjectError::Unavailable(error.to_string()))?;
     let mut packs = listed.remove(&id).unwrap_or_default().objects;
     packs.retain(|key, _| key.kind == Kind::Pack && !named.contains(key));
 
@@ -162,9 +163,14 @@ impl PackCopies {
     async fn entries(&self, id: PartitionId, segment: SegmentId) -> Result<Vec<Entry>, CopyError> {
         let tier = self.tier()?;
         let image = tier.metadata.image();
-        let topic = image.topic_by_id(id.topic);
-        let is_tiered = topic.is_some_and(|topic| topic.is_tiered());
-        let Some(record) = image.partition(id).filter(|_| is_tiered) else {
+        let is_tiered = image
+            .topic_by_id(id.topic)
+            .is_some_and(|topic| topic.is_tiered());
+        if !is_tiered {
+            return Ok(Vec::new());
+        }
+
+        let Some(record) = image.partition(id) else {
             return Ok(Vec::new());
         };
         let Some(sealed) = record.segments.iter().find(|sealed| sealed.id == segment) else {

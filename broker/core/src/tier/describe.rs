@@ -74,9 +74,12 @@ pub(crate) fn describe(image: &Image, topic: &Topic, config: &TopicConfig) -> To
     });
 
     if topic.name == OVERFLOW_TOPIC {
-        let levels = image.routes.iter();
-        let levels = levels.filter(|(_, route)| route.target == RouteTarget::Overflow);
-        details.overflow_levels = levels.map(|(level, _)| level.clone()).collect();
+        details.overflow_levels = image
+            .routes
+            .iter()
+            .filter(|(_, route)| route.target == RouteTarget::Overflow)
+            .map(|(level, _)| level.clone())
+            .collect();
     }
 
     TopicDescription {

@@ -193,8 +193,11 @@ impl Tier {
     }
 
     fn degraded(&self, image: &Image) -> Vec<String> {
-        let store = self.health.get().err();
-        let store = store.filter(|down| *down != TierDown::NotChecked);
+        let store = self
+            .health
+            .get()
+            .err()
+            .filter(|down| *down != TierDown::NotChecked);
         let mut lines: Vec<_> = store.iter().map(|down| format!("tier: {down}")).collect();
         for ((id, _), reason) in &*self.degraded.lock() {
             if image.topic_by_id(id.topic).is_some() {

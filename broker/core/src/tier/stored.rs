@@ -307,8 +307,11 @@ impl Tiering {
         }
 
         let is_up = self.tier().is_some_and(|tier| tier.store().is_ok());
-        let manifest = record.manifest().filter(|_| is_up && from < end);
-        let manifest = manifest.ok_or(UNANSWERED)?;
+        if !is_up || from >= end {
+            return Err(UNANSWERED);
+        }
+
+        let manifest = record.manifest().ok_or(UNANSWERED)?;
         Ok(Tiered {
             manifest: Key::parse(&manifest.key).ok_or(UNANSWERED)?,
             digest: u128::from_be_bytes(manifest.digest),

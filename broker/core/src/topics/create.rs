@@ -170,8 +170,10 @@ impl TopicAdmin {
         if new.replicas == Replicas::Default
             && let Some(min_insync) = usual_min_insync(image, factor)
         {
-            let entry = layers.chosen.entry(MIN_INSYNC_CONFIG.to_owned());
-            entry.or_insert(min_insync);
+            layers
+                .chosen
+                .entry(MIN_INSYNC_CONFIG.to_owned())
+                .or_insert(min_insync);
         }
         if !new.configs.contains_key(REMOTE_STORAGE)
             && self.config_admin.tiers_new_topic(image, new)

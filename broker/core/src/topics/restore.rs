@@ -162,16 +162,18 @@ impl TopicAdmin {
 
         for attempt in 1.. {
             let segments = self.first_segments(count, factor, &Replicas::Count(factor), flush)?;
-            let placed = segments.into_iter().zip(&histories);
-            let placed = placed.map(|(segment, history)| RestoredPartition {
-                segment,
-                base: history.base,
-                epoch: history.epoch,
-                log_start: history.log_start,
-                tier: history.tier.clone(),
-                sealed: history.sealed.clone(),
-                records_end: has_level_5.then_some(history.records_end),
-            });
+            let placed = segments
+                .into_iter()
+                .zip(&histories)
+                .map(|(segment, history)| RestoredPartition {
+                    segment,
+                    base: history.base,
+                    epoch: history.epoch,
+                    log_start: history.log_start,
+                    tier: history.tier.clone(),
+                    sealed: history.sealed.clone(),
+                    records_end: has_level_5.then_some(history.records_end),
+                });
             topic.partitions = placed.collect();
 
             let command = Command::RestoreTopic {

@@ -113,12 +113,16 @@ impl Tunnels {
         caller: &Caller,
         connected: Option<(&Arc<str>, u64)>,
     ) -> Option<Channel> {
-        let connected = connected.filter(|_| self.node.image().feature_level >= FeatureLevel::V3);
-        let origin = connected.map(|(listener, generation)| Origin {
-            gateway: self.node.node_id(),
-            listener: listener.clone(),
-            generation,
-        });
+        let origin = match connected {
+            Some((listener, generation)) if self.node.image().feature_level >= FeatureLevel::V3 => {
+                Some(Origin {
+                    gateway: self.node.node_id(),
+                    listener: listener.clone(),
+                    generation,
+                })
+            }
+            _ => None,
+        };
         // A login's rights are encoded after the origin, so without an origin the rights would be
         // lost.
         if origin.is_none() && caller.login_rights.is_some() {

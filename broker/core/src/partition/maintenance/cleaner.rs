@@ -368,10 +368,11 @@ impl Cleaner {
             self.metrics.bytes_in.inc_by(replacement.old_bytes);
             self.metrics.bytes_out.inc_by(replacement.bytes);
 
-            let committed = self
+            if !self
                 .maintenance
-                .commit_replacement(partition, &replacement, &before);
-            if !committed.await {
+                .commit_replacement(partition, &replacement, &before)
+                .await
+            {
                 return Ok(false);
             }
         }
@@ -429,8 +430,13 @@ fn dirty(
         oldest_ms = oldest_ms.min(segment.created_wall_ms);
         end = Some(segment_end);
     }
+
+    if dirty_bytes == 0 {
+        return None;
+    }
+
+    let end = end?;
     let all = clean_bytes + dirty_bytes;
-    let end = end.filter(|_| dirty_bytes > 0)?;
     Some(DirtyRange {
         first,
         end,

@@ -277,7 +277,8 @@ impl DiskShare {
         let chain = spans::of_log(partition.segments());
         let (mut count, mut excess) = whole_spans(&chain, kept);
         let is_tiered = is_tiered_member(maintenance, partition) == Some(true);
-        let mut trimmed = chain.get(count).filter(|_| excess > 0);
+        let mut trimmed = if excess > 0 { chain.get(count) } else { None };
+
         // A trim writes the rest of the segment before freeing any space. Half of the room is left
         // for other writers.
         let room = maintenance.room_for_trim().unwrap_or(0) / 2;

@@ -86,7 +86,8 @@ async fn grow(
     let level = image.feature_level;
     let would_replace = level < FeatureLevel::V5 && topic.configs.contains_key(MIN_INSYNC_CONFIG);
     let mut chosen = layers_of(&maintenance.partitions, image, topic).chosen;
-    if let Some(min_insync) = usual_min_insync(image, wanted).filter(|_| !would_replace)
+    if !would_replace
+        && let Some(min_insync) = usual_min_insync(image, wanted)
         && chosen
             .insert(MIN_INSYNC_CONFIG.to_owned(), min_insync)
             .is_none()

@@ -54,8 +54,11 @@ pub(super) struct Repacker {
 
 /// Returns the compression of a topic's history, or `None` if the topic is not repacked.
 pub(crate) fn compression(image: &Image, config: &TopicConfig) -> Option<Compression> {
-    let is_allowed = image.feature_level >= FeatureLevel::V3 && !config.cleanup.compact;
-    config.history_compression().filter(|_| is_allowed)
+    if image.feature_level < FeatureLevel::V3 || config.cleanup.compact {
+        return None;
+    }
+
+    config.history_compression()
 }
 
 /// Whether an active segment should be rolled so that the segment can be repacked.

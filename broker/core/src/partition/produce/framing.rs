@@ -91,9 +91,11 @@ fn remark<E>(
             Some(Ok(prefix)) => unmarked.mark_or_count(prefix),
         };
 
-        let headers = record.headers.iter();
-        let headers = headers.filter(|(name, _)| *name != FrameMark::NAME);
-        let headers = headers.chain(mark.as_ref().map(FrameMark::header));
+        let headers = record
+            .headers
+            .iter()
+            .filter(|(name, _)| *name != FrameMark::NAME)
+            .chain(mark.as_ref().map(FrameMark::header));
         builder.push_record(
             record.attributes,
             record.timestamp,
@@ -201,8 +203,10 @@ impl Framing {
         }
 
         // Bare Avro can begin like a prefix.
-        let id = framed_id(value).filter(|_| self.schema.fit(value).is_err());
-        id.map_or(Prefix::Absent, Prefix::Kept)
+        match framed_id(value) {
+            Some(id) if self.schema.fit(value).is_err() => Prefix::Kept(id),
+            _ => Prefix::Absent,
+        }
     }
 
     async fn remark_with_checks(&self, batch: Bytes) -> Result<(Bytes, Unmarked), ProduceError> {

@@ -415,8 +415,11 @@ impl ProducePath {
     ) -> ProduceError {
         let is_known = self.node.metadata.barrier().await.is_ok();
         let image = self.node.image();
-        let record = image.partition(id).filter(|_| is_known);
-        if record.is_some_and(|record| leads_since(record, self.node.me(), epoch)) {
+        let still_leads = is_known
+            && image
+                .partition(id)
+                .is_some_and(|record| leads_since(record, self.node.me(), epoch));
+        if still_leads {
             error
         } else {
             ErrorCode::NotLeaderOrFollower.into()

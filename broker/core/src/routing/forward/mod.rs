@@ -113,8 +113,13 @@ impl Forwarder {
         chain: Option<AppendChain>,
     ) -> Result<oneshot::Receiver<Outcome>, AppendError> {
         let began = self.env.now();
-        let room = self.room.clone().acquire_many_owned(cost(&item)).await;
-        let room = room.map_err(|_| AppendError::NotLeader)?;
+        let room = self
+            .room
+            .clone()
+            .acquire_many_owned(cost(&item))
+            .await
+            .map_err(|_| AppendError::NotLeader)?;
+
         let calm = match &item.payload {
             Payload::Record { .. } | Payload::Burst { .. } => REJECT_AFTER_FAILURE,
             // An internal topic needs no pause, because the writer of a failed record starts again.
@@ -153,8 +158,9 @@ impl Forwarder {
 /// Returns the capacity that an append takes. The minimum cost bounds the number of appends. An
 /// append that is larger than the queue takes the whole capacity.
 fn cost(item: &Item) -> u32 {
-    let bytes = item.size_bytes();
-    let bytes = bytes.clamp(WAITING_BYTES_MAX / WAITING_MAX, WAITING_BYTES_MAX);
+    let bytes = item
+        .size_bytes()
+        .clamp(WAITING_BYTES_MAX / WAITING_MAX, WAITING_BYTES_MAX);
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 

@@ -107,12 +107,13 @@ impl ForwardWorker {
     /// Sends the first batch of a pipeline. No batch may be in flight.
     pub(super) async fn start_pipeline(&mut self, leader: BrokerId) -> WorkerStep {
         let routing = self.routing.clone();
-        let Some(access) = routing
-            .access()
-            .filter(|_| !routing.node.stop.is_cancelled())
-        else {
+        let Some(access) = routing.access() else {
             return WorkerStep::End;
         };
+        if routing.node.stop.is_cancelled() {
+            return WorkerStep::End;
+        }
+
         let Ok(credit) = access.call_credit(leader).acquire_owned().await else {
             return WorkerStep::End;
         };

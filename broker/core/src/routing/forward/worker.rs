@@ -234,8 +234,10 @@ impl ForwardWorker {
         let quiet = self.queue.iter().filter(|waiting| waiting.is_unhurried());
         self.routing.rounds.count(node.me().broker, quiet.count());
         let items: Vec<_> = self.queue.iter().map(|waiting| &waiting.item).collect();
-        let appends = appender.enqueue(self.forwarder.id, &items, &self.chain);
-        let appends = appends.await;
+        let appends = appender
+            .enqueue(self.forwarder.id, &items, &self.chain)
+            .await;
+
         for append in appends {
             if append.is_to_be_retried() {
                 if !matches!(append.ticket, Err(AppendError::NotLeaderUnwritten)) {

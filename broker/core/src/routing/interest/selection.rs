@@ -175,8 +175,9 @@ impl Selection {
             return None;
         };
         if header.attributes.codec() != Ok(Codec::None) {
-            self.decompression_budget =
-                (self.decompression_budget).saturating_sub(opened.body_bytes());
+            self.decompression_budget = self
+                .decompression_budget
+                .saturating_sub(opened.body_bytes());
         }
 
         let mut wanted = Vec::new();

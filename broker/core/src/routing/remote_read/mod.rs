@@ -298,11 +298,16 @@ impl Routing {
         let segment = record.segments.last().ok_or(ReadError::Removed)?;
 
         let me = self.node.node_id();
-        let others = segment.replicas.iter().copied();
-        let others = others.filter(|node| *node != segment.leader);
+        let followers = segment
+            .replicas
+            .iter()
+            .copied()
+            .filter(|node| *node != segment.leader);
         // The leader is asked first, because the leader is the most up to date.
-        let nodes = std::iter::once(segment.leader).chain(others);
-        let nodes = nodes.filter(|node| *node != me);
+        let nodes = std::iter::once(segment.leader)
+            .chain(followers)
+            .filter(|node| *node != me);
+
         let bytes_max = u32::try_from(read.bytes_max).unwrap_or(u32::MAX);
         let question = ReadRequest::Read {
             partition: id,
@@ -347,9 +352,9 @@ impl Routing {
             segment: segment.id,
             end: segment.end,
         };
-        let end = corrupt_ends.into_iter().min();
-        let Some(end) = end.filter(|_| segment.base <= read.from) else {
-            return Err(not_held);
+        let end = match corrupt_ends.into_iter().min() {
+            Some(end) if segment.base <= read.from => end,
+            _ => return Err(not_held),
         };
         let damage = ReadError::Damaged {
             segment: segment.id,

@@ -172,8 +172,10 @@ impl Tail {
     /// Estimates the bytes between two offsets. Returns `None` if no chunk holds `from`.
     pub(in crate::routing) fn bytes(&self, from: Offset, end: Offset) -> Option<u64> {
         let state = self.state.lock();
-        let chunks = state.chunks.range(state.position(from)?..);
-        let chunks = chunks.take_while(|cached| cached.offsets.start < end);
+        let chunks = state
+            .chunks
+            .range(state.position(from)?..)
+            .take_while(|cached| cached.offsets.start < end);
         Some(chunks.map(|cached| cached.size_bytes() as u64).sum())
     }
 
@@ -279,7 +281,9 @@ impl TailState {
 
     /// Returns the index of the chunk that holds `offset`.
     fn position(&self, offset: Offset) -> Option<usize> {
-        let at = (self.chunks).partition_point(|cached| cached.offsets.end <= offset);
+        let at = self
+            .chunks
+            .partition_point(|cached| cached.offsets.end <= offset);
         (self.chunks.get(at)?.offsets.start <= offset).then_some(at)
     }
 

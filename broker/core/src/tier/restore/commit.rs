@@ -241,30 +241,39 @@ impl Restore {
             ..describe::origin(&self.core.env, &image)
         };
 
-        let writes = topic.partitions.into_iter().enumerate();
-        let writes = writes.map(|(index, partition)| {
-            let base = self.gap.map_or(continuation.base, |gap| {
-                let manifest = &partition.manifest;
-                let routes = image.mqtt_routes.with_closures().map(|route| &**route);
-                let routes = routes.chain(&topic.details.routes);
-                let boundaries =
-                    routes.flat_map(|route| route.removed.iter().chain([&route.added]));
-                let offsets =
-                    boundaries.filter_map(|boundary| boundary.offsets.get(&topic.id)?.get(index));
-                offsets.copied().fold(
-                    gap.after(manifest.end().max(manifest.log_start())),
-                    Offset::max,
-                )
+        let writes = topic
+            .partitions
+            .into_iter()
+            .enumerate()
+            .map(|(index, partition)| {
+                let base = self.gap.map_or(continuation.base, |gap| {
+                    let manifest = &partition.manifest;
+                    let routes = image
+                        .mqtt_routes
+                        .with_closures()
+                        .map(|route| &**route)
+                        .chain(&topic.details.routes);
+                    let boundaries =
+                        routes.flat_map(|route| route.removed.iter().chain([&route.added]));
+                    let offsets = boundaries
+                        .filter_map(|boundary| boundary.offsets.get(&topic.id)?.get(index));
+                    offsets.copied().fold(
+                        gap.after(manifest.end().max(manifest.log_start())),
+                        Offset::max,
+                    )
+                });
+                let continuation = Continuation {
+                    base,
+                    ..continuation
+                };
+                self.write_manifest(partition, &description, origin.clone(), continuation)
+                    .boxed()
             });
-            let continuation = Continuation {
-                base,
-                ..continuation
-            };
-            self.write_manifest(partition, &description, origin.clone(), continuation)
-                .boxed()
-        });
-        let writes = stream::iter(writes.collect::<Vec<_>>()).buffered(PARTITIONS_AT_ONCE);
-        let mut histories: Vec<History> = writes.try_collect().await?;
+        let mut histories: Vec<History> = stream::iter(writes.collect::<Vec<_>>())
+            .buffered(PARTITIONS_AT_ONCE)
+            .try_collect()
+            .await?;
+
         let name = description.name;
         if let Some(warning) = self
             .gap
@@ -374,8 +383,10 @@ impl Restore {
         (manifest.topic, manifest.restored_base) =
             (description.clone(), base.max(recovered.reached));
         manifest.append(&[], end, epoch)?;
-        let written = manifest.write(&self.core.env, self.store(), seq, origin);
-        let written = written.await.map_err(RestoreError::store)?;
+        let written = manifest
+            .write(&self.core.env, self.store(), seq, origin)
+            .await
+            .map_err(RestoreError::store)?;
         self.count_done();
 
         let holes = gaps.map(|(start, next)| Hole {

@@ -37,9 +37,13 @@ impl Restore {
         let image = self.core.image();
         let applies =
             !plan.is_partial && !plan.topics.is_empty() && image.feature_level >= FeatureLevel::V3;
+        if !applies {
+            return Ok(());
+        }
+
         // The broker creates the presence topic at startup, and the restore of a backup replaces
         // that topic.
-        match early_topics(&image, |topic| !topic.is_presence()).filter(|_| applies) {
+        match early_topics(&image, |topic| !topic.is_presence()) {
             None => Ok(()),
             Some(names) => Err(RestoreError::EarlyTopics(names)),
         }

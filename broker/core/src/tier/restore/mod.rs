@@ -169,7 +169,7 @@ impl Restore {
     async fn run(&self, names: &BTreeSet<String>, force: bool) -> Result<(), RestoreError> {
         let checked = async {
             let plan = self.plan(names).await?;
-            if let Some(before) = plan.of_owner.as_ref().filter(|_| !force) {
+            if !force && let Some(before) = plan.of_owner.as_ref() {
                 self.check_no_early_topics(&plan)?;
                 self.check_owner_gone(before).await?;
                 // Clients may have created topics during the watch.

@@ -156,9 +156,10 @@ impl Restore {
 
         let is_selected = |name: &String| names.is_empty() || names.contains(name);
         let ids: BTreeSet<TopicId> = listings.keys().map(|id| id.topic).collect();
-        let present = ids.iter().filter_map(|id| image.topic_by_id(*id));
-        let present = present.filter(|topic| is_selected(&topic.name));
-        let present: BTreeMap<String, TopicId> = present
+        let present: BTreeMap<String, TopicId> = ids
+            .iter()
+            .filter_map(|id| image.topic_by_id(*id))
+            .filter(|topic| is_selected(&topic.name))
             .map(|topic| (topic.name.clone(), topic.id))
             .collect();
 
@@ -184,10 +185,11 @@ impl Restore {
             return Err(RestoreError::UnknownTopic(name.clone()));
         }
         self.check(&image, &topics)?;
-        let guarded = topics
-            .iter()
-            .find(|topic| topic.details.has_sparkplug_metrics);
-        if let Some(topic) = guarded.filter(|_| image.feature_level < FeatureLevel::V6) {
+        if image.feature_level < FeatureLevel::V6
+            && let Some(topic) = topics
+                .iter()
+                .find(|topic| topic.details.has_sparkplug_metrics)
+        {
             return Err(RestoreError::UnguardedMetrics.of_topic(&topic.description.name));
         }
 
@@ -303,8 +305,9 @@ impl Restore {
             return Err(RestoreError::NoBroker);
         }
 
-        let counted = topics.iter();
-        let counted = counted.filter(|topic| limits::is_counted(&topic.description.name, false));
+        let counted = topics
+            .iter()
+            .filter(|topic| limits::is_counted(&topic.description.name, false));
         match counted.map(|topic| topic.partitions.len()).sum() {
             0 => Ok(()),
             added => Ok(self.core.check_cluster_partitions(image, added)?),

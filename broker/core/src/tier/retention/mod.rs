@@ -26,7 +26,11 @@ fn cover(history: &[Span], start: Offset, end: Offset, newest: TimestampMs) -> V
             base: known_end,
             end: Some(end),
             bytes: 0,
-            newest_ms: Some(newest.0).filter(|_| newest > TimestampMs::NONE),
+            newest_ms: if newest > TimestampMs::NONE {
+                Some(newest.0)
+            } else {
+                None
+            },
         });
     }
     spans

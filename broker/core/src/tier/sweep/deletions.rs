@@ -73,12 +73,12 @@ impl Deletions {
     ) {
         for name in orphans {
             let is_pack = Key::parse(&name.text).is_some_and(|key| key.kind == Kind::Pack);
-            match untiered.filter(|_| is_pack) {
-                Some(end) if self.held.len() < WAITING_MAX => {
+            if is_pack && let Some(end) = untiered {
+                if self.held.len() < WAITING_MAX {
                     self.held.entry(name).or_insert((end, due));
                 }
-                Some(_) => {}
-                None => self.extend(due, [name]),
+            } else {
+                self.extend(due, [name]);
             }
         }
     }

@@ -203,8 +203,11 @@ impl UploadWorker {
         self.sweep.due = Some(now.saturating_add(pause));
         self.sweep.leftovers = leftovers;
 
-        let untiered = view.record.untiered().last().and_then(|last| last.end);
-        let untiered = untiered.filter(|_| view.topic.is_tiered());
+        let untiered = if view.topic.is_tiered() {
+            view.record.untiered().last().and_then(|last| last.end)
+        } else {
+            None
+        };
         let due = now.saturating_add(delay).max(self.sweep.needed_until);
         self.deletions.add_orphans(due, untiered, orphans);
 

@@ -39,18 +39,23 @@ fn spans(manifest: &Manifest, first_page: &[Entry]) -> Arc<[Span]> {
         bytes: entry.bytes,
         newest_ms: Some(entry.newest_ms),
     };
-    let pages = manifest.pages().iter();
-    let pages = pages.skip(usize::from(!first_page.is_empty()));
-    let pages = pages.map(|page| Span {
-        base: page.base,
-        end: Some(page.end),
-        bytes: page.bytes,
-        newest_ms: Some(page.newest_ms),
-    });
-    let first = first_page.iter();
-    let last = manifest.entries().iter();
-    let all = first.map(of_entry).chain(pages).chain(last.map(of_entry));
-    all.collect()
+    let pages = manifest
+        .pages()
+        .iter()
+        .skip(usize::from(!first_page.is_empty()))
+        .map(|page| Span {
+            base: page.base,
+            end: Some(page.end),
+            bytes: page.bytes,
+            newest_ms: Some(page.newest_ms),
+        });
+
+    first_page
+        .iter()
+        .map(of_entry)
+        .chain(pages)
+        .chain(manifest.entries().iter().map(of_entry))
+        .collect()
 }
 
 // === impl Catalog ===

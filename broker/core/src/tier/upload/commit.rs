@@ -135,8 +135,10 @@ impl UploadWorker {
         };
 
         let env = &self.tiering.node.env;
-        let written = manifest.write(env, store, seq, origin(env, &view.image));
-        let written = written.await?;
+        let written = manifest
+            .write(env, store, seq, origin(env, &view.image))
+            .await?;
+
         let commit = CommitTier {
             partition: self.id,
             leader: self.tiering.node.me(),
@@ -175,8 +177,9 @@ impl UploadWorker {
             .tiering
             .node
             .metadata
-            .propose(Command::CommitTier { commit });
-        let answer = answer.await;
+            .propose(Command::CommitTier { commit })
+            .await;
+
         let image = self.tiering.node.image();
         let current = image
             .partition(self.id)

@@ -107,9 +107,12 @@ impl UploadWorker {
         &self,
         view: &'a PartitionView,
     ) -> Result<Vec<Pack<'a>>, Result<NextRun, DutyError>> {
+        if !view.topic.is_tiered() || view.config.remote_log_copy_disable {
+            return Err(Ok(NextRun::Round));
+        }
+
         let mut untiered: Vec<_> = view.record.untiered().take(SEGMENTS_MAX).collect();
-        let is_enabled = view.topic.is_tiered() && !view.config.remote_log_copy_disable;
-        let Some(first) = untiered.first().copied().filter(|_| is_enabled) else {
+        let Some(first) = untiered.first().copied() else {
             return Err(Ok(NextRun::Round));
         };
 

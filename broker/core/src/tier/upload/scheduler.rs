@@ -79,22 +79,29 @@ fn changed(before: &Image, image: &Image, me: Member) -> Vec<PartitionId> {
         image.topics_by_id.keys().copied().collect()
     };
     for topic in ids.into_iter().filter_map(|id| image.topic_by_id(id)) {
-        let old = before.topic_by_id(topic.id).filter(|_| has_same_context);
         if !topic.may_have_objects() {
             continue;
         }
+
+        let old = if has_same_context {
+            before.topic_by_id(topic.id)
+        } else {
+            None
+        };
         let is_alike = |old: &&Arc<Topic>| {
             old.partitions.len() == topic.partitions.len()
                 && old.configs == topic.configs
                 && old.layers == topic.layers
         };
-        let mut old = old
+        let mut old_records = old
             .filter(is_alike)
             .into_iter()
             .flat_map(|old| &old.partitions);
 
         for (record, index) in topic.partitions.iter().zip(0..) {
-            let is_same = old.next().is_some_and(|old| Arc::ptr_eq(old, record));
+            let is_same = old_records
+                .next()
+                .is_some_and(|old| Arc::ptr_eq(old, record));
             if !is_same && leads(record, me) {
                 changed.push(PartitionId {
                     topic: topic.id,

@@ -63,7 +63,7 @@ impl ConfigAdmin {
             }
         };
 
-        if let Some(command) = command.filter(|_| !validate_only) {
+        if !validate_only && let Some(command) = command {
             self.commit(command).await?;
             if let ConfigResource::Topic(name) = permit.get() {
                 self.log_kept_choices(name, &deleted);
@@ -136,10 +136,12 @@ impl ConfigAdmin {
             return Err(TopicError::new(ErrorCode::InvalidConfig, message));
         }
 
-        let deleted = omitted.into_iter();
-        let deleted = deleted.map(|name| (name.clone(), AlterOp::Delete, None));
-        let set = configs.into_iter();
-        let set = set.map(|(name, value)| (name, AlterOp::Set, value));
+        let deleted = omitted
+            .into_iter()
+            .map(|name| (name.clone(), AlterOp::Delete, None));
+        let set = configs
+            .into_iter()
+            .map(|(name, value)| (name, AlterOp::Set, value));
         let ops = set.chain(deleted).collect();
         self.alter_configs(permit, ops, validate_only).await
     }

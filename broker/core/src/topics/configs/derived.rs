@@ -66,20 +66,31 @@ impl ConfigAdmin {
 
     fn advertised_listeners(&self, image: &Image) -> String {
         let own = image.brokers.get(&self.node.node_id());
-        let listeners = own.into_iter().flat_map(|broker| &broker.listeners);
-        let listeners = listeners.map(|(name, at)| {
-            let host = at.host.clone();
-            let port = at.port;
-            listener(name, &mainstem_config::HostPort { host, port })
-        });
+        let listeners = own
+            .into_iter()
+            .flat_map(|broker| &broker.listeners)
+            .map(|(name, at)| {
+                let host = at.host.clone();
+                let port = at.port;
+                listener(name, &mainstem_config::HostPort { host, port })
+            });
         listeners.collect::<Vec<_>>().join(",")
     }
 
     fn configured_listeners(&self) -> String {
-        let first = self.node.config.kafka_listen.iter();
-        let first = first.map(|address| listener("kafka", address));
-        let named = self.node.config.kafka_listeners.0.iter();
-        let named = named.map(|(name, address)| listener(name, address));
+        let first = self
+            .node
+            .config
+            .kafka_listen
+            .iter()
+            .map(|address| listener("kafka", address));
+        let named = self
+            .node
+            .config
+            .kafka_listeners
+            .0
+            .iter()
+            .map(|(name, address)| listener(name, address));
         first.chain(named).collect::<Vec<_>>().join(",")
     }
 }

@@ -93,8 +93,10 @@ impl ConfigAdmin {
                 layers.own.get(key.name),
                 ConfigSource::DynamicTopic,
             );
-            let inherited = key.broker_synonym.and_then(broker_key);
-            let inherited = inherited.map(|key| self.broker_synonyms(&image, key));
+            let inherited = key
+                .broker_synonym
+                .and_then(broker_key)
+                .map(|key| self.broker_synonyms(&image, key));
             let synonyms: Vec<Synonym> = own
                 .into_iter()
                 .chain(synonym(
@@ -124,7 +126,9 @@ impl ConfigAdmin {
         let entry = |key: &BrokerKey| {
             let value = match topic_key_of_synonym(key.name) {
                 Some(of_topics) => defaults.value_of(of_topics.name),
-                None => (image.dynamic_config(self.node.node_id(), key.name).cloned())
+                None => image
+                    .dynamic_config(self.node.node_id(), key.name)
+                    .cloned()
                     .or_else(|| self.node.config.value_of(key.name)),
             };
             let mut entry = broker_entry(key, value, self.broker_synonyms(image, key));
@@ -160,8 +164,10 @@ impl ConfigAdmin {
 
     /// Returns the layers that have a value for a broker key, with the effective layer first.
     pub(super) fn broker_synonyms(&self, image: &Image, key: &BrokerKey) -> Vec<Synonym> {
-        let own = image.per_broker_configs.get(&self.node.node_id());
-        let own = own.and_then(|configs| configs.get(key.name));
+        let own = image
+            .per_broker_configs
+            .get(&self.node.node_id())
+            .and_then(|configs| configs.get(key.name));
         let cluster = image.broker_configs.get(key.name);
         let configured = self.node.config.configured_value_of(key.name);
 
@@ -171,8 +177,8 @@ impl ConfigAdmin {
             (configured.as_ref(), ConfigSource::StaticBroker),
             (Some(&key.default), ConfigSource::Default),
         ];
-        let layers = layers.into_iter();
         layers
+            .into_iter()
             .filter_map(|(value, source)| synonym(key.name, value, source))
             .collect()
     }

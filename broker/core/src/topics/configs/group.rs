@@ -85,7 +85,10 @@ impl ConfigAdmin {
         let mut set = std::collections::BTreeMap::new();
         let mut delete = Vec::new();
         for (name, op, value) in ops {
-            let value = value.filter(|_| op == AlterOp::Set).unwrap_or_default();
+            let value = match value {
+                Some(value) if op == AlterOp::Set => value,
+                _ => String::new(),
+            };
             match (op, normalize(config, &name, value.trim())) {
                 (AlterOp::Delete, Some(_)) => delete.push(name),
                 (AlterOp::Delete, None) => {}
@@ -107,8 +110,12 @@ impl ConfigAdmin {
         }
 
         let after = |key: &GroupKey| {
-            let is_kept = !delete.iter().any(|name| name == key.name);
-            let kept = image.group_config(group, key.name).filter(|_| is_kept);
+            let is_deleted = delete.iter().any(|name| name == key.name);
+            let kept = if is_deleted {
+                None
+            } else {
+                image.group_config(group, key.name)
+            };
             key.in_force(config, set.get(key.name).map(String::as_str).or(kept))
         };
         for (session, interval) in [

@@ -35,8 +35,10 @@ fn loser<'i>(
 pub(super) fn add_command(route: &MqttRoute) -> String {
     let filter = route.pattern.filter();
     let topic = &route.topic;
-    let key = route.pattern.key_template();
-    let key = key.map_or_else(String::new, |key| format!(" --key '{key}'"));
+    let key = route
+        .pattern
+        .key_template()
+        .map_or_else(String::new, |key| format!(" --key '{key}'"));
     format!("`mainstem mqtt route add --filter '{filter}' --topic {topic}{key} --from-now`")
 }
 
@@ -52,8 +54,9 @@ pub fn check_route_fits(
     loses_topics: LosesTopics,
     counts: impl Fn(&Topic) -> bool,
 ) -> Result<(), RouteConflict> {
-    let unsettled = image.mqtt_routes.unsettled().first();
-    if let Some(older) = unsettled.filter(|_| image.feature_level >= FeatureLevel::V3) {
+    if image.feature_level >= FeatureLevel::V3
+        && let Some(older) = image.mqtt_routes.unsettled().first()
+    {
         return Err(RouteConflict::Unsettled {
             filter: older.pattern.filter().to_owned(),
         });

@@ -146,10 +146,11 @@ fn shares(source: &[MqttRoute], route: &MqttRoute, name: &str) -> bool {
 /// changes.
 fn leading_back(wanted: &[MqttRoute]) -> Option<&MqttRoute> {
     wanted.iter().find(|route| {
-        let removed = wanted.iter().filter(|other| !other.is_active());
-        let removed = removed.filter(|other| other.topic != route.topic && overlap(other, route));
-        let versions = removed.map(|other| other.last_change().version);
-        let last = versions
+        let last = wanted
+            .iter()
+            .filter(|other| !other.is_active())
+            .filter(|other| other.topic != route.topic && overlap(other, route))
+            .map(|other| other.last_change().version)
             .filter(|version| *version < route.added.version)
             .max();
         route.topic != CLOSURE_TOPIC
@@ -177,10 +178,12 @@ fn has_lost(wanted: &[MqttRoute], name: &str, versions: Range<u64>) -> bool {
 
 /// Whether an MQTT topic may match both routes.
 fn overlap(one: &MqttRoute, other: &MqttRoute) -> bool {
-    let ours = one.pattern.plain().split('/');
-    let levels = ours.zip(other.pattern.plain().split('/'));
-    let mut levels = levels.take_while(|&(ours, theirs)| ours != "#" && theirs != "#");
-    levels.all(|(ours, theirs)| ours == theirs || ours == "+" || theirs == "+")
+    one.pattern
+        .plain()
+        .split('/')
+        .zip(other.pattern.plain().split('/'))
+        .take_while(|&(ours, theirs)| ours != "#" && theirs != "#")
+        .all(|(ours, theirs)| ours == theirs || ours == "+" || theirs == "+")
 }
 
 /// Whether the active `route` needs its offsets from the old cluster, because the route's topic has

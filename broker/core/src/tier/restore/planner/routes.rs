@@ -159,9 +159,11 @@ fn existing_of_backup(table: &RouteTable, source: &[MqttRoute], route: &MqttRout
 /// `present`. Without the offsets the route would apply from offset 0, and sessions would skip the
 /// records that Kafka producers wrote before the route.
 fn missing_offsets(table: &RouteTable, route: &MqttRoute, present: u64) -> Option<RouteChange> {
-    let mut all = table.with_closures();
-    let own = all.find(|known| known.added.version == present);
-    let own = own.filter(|known| known.pattern == route.pattern && known.topic == route.topic)?;
+    let own = table
+        .with_closures()
+        .find(|known| known.added.version == present)
+        .filter(|known| known.pattern == route.pattern && known.topic == route.topic)?;
+
     let mut route = Box::new(route.clone());
     let offsets = &mut route.added.offsets;
     offsets.retain(|id, _| !own.added.offsets.contains_key(id));
