@@ -192,6 +192,7 @@ impl LogFollower {
         self.moves = None;
         let place = self.place_of(tails.topic());
         let former = place.ok().map(|place| self.topics[place].clone());
+
         // Another caller may already have passed newer tails.
         let has_tail = |id: PartitionId| tails.get(id.index).is_some();
         let mut known = former.iter().flat_map(|former| former.partitions());
@@ -202,6 +203,7 @@ impl LogFollower {
             self.cursors.reserve(tails.partition_count());
             self.behind.reserve(tails.partition_count());
         }
+
         for (partition, tail) in tails.partitions() {
             let deferred = self.deferred.remove(&partition);
             let had_tail = former
@@ -210,6 +212,7 @@ impl LogFollower {
             if deferred.is_none() && had_tail.is_some() {
                 continue;
             }
+
             self.passed_routes = 0;
             let start = deferred.map_or(start, |deferred| deferred.max(start));
             let parked = self.parked.get(partition);
@@ -218,6 +221,7 @@ impl LogFollower {
                 self.deferred.insert(partition, start);
                 continue;
             };
+
             self.parked.remove(partition);
             let cursor = Cursor {
                 next,
@@ -449,6 +453,7 @@ impl LogFollower {
         if self.is_caught_up() {
             return NextRead::Wait(None);
         }
+
         let handovers = self.handovers(image);
         let mut earliest = Duration::MAX;
         for _ in 0..self.behind.len() {
@@ -468,6 +473,7 @@ impl LogFollower {
                 }
                 continue;
             }
+
             self.behind.rotate_left(1);
             let limit = handovers.as_ref().and_then(|all| all.limit(partition));
             let end = limit.unwrap_or(NO_END);
@@ -484,6 +490,7 @@ impl LogFollower {
                 });
             }
         }
+
         self.shrink();
         NextRead::Wait((earliest < Duration::MAX).then_some(earliest))
     }
@@ -530,6 +537,7 @@ impl LogFollower {
     ) -> Option<Advance> {
         let is_asked = |cursor: &&Cursor| cursor.is_behind && cursor.next == range.start;
         let mut cursor = *self.cursors.get(&partition).filter(is_asked)?;
+
         let limit = self.route_limit(image, partition).max(range.start);
         let limit = limit.min(range.end);
         let tail = self.tail(partition)?;
@@ -537,6 +545,7 @@ impl LogFollower {
         cursor.next = stop.unwrap_or(limit);
         cursor.is_behind = is_blocked || cursor.next < tail.begun();
         self.set_cursor(partition, cursor);
+
         let reached = cursor.next;
         Some(Advance {
             reached,

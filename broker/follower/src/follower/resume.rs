@@ -32,9 +32,11 @@ impl LogFollower {
         if !self.topics.is_empty() {
             return false;
         }
+
         self.topics = Topics::Shared(topics.clone());
         self.moves = None;
         self.passed_routes = 0;
+
         let former = std::mem::take(&mut self.parked);
         let former = former.list();
         let mut parked = former.iter().peekable();
@@ -46,6 +48,7 @@ impl LogFollower {
                 }
                 parked.next_if(|(other, _)| other == id)
             });
+
             let is_quiet = position
                 .zip(tail.as_ref())
                 .is_some_and(|(&(_, next), tail)| {
@@ -60,6 +63,7 @@ impl LogFollower {
                 self.deferred.insert(*id, StartAt::Resumed);
             }
         }
+
         kept.extend(parked);
         self.parked.extend(&kept);
         true
