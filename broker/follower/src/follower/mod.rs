@@ -197,7 +197,10 @@ impl LogFollower {
         let has_tail = |id: PartitionId| tails.get(id.index).is_some();
         let mut known = former.iter().flat_map(|former| former.partitions());
         let is_newest = known.all(|(id, tail)| tail.is_none() || has_tail(id));
-        let tails = former.as_ref().filter(|_| !is_newest).unwrap_or(tails);
+        let tails = match &former {
+            Some(former) if !is_newest => former,
+            _ => tails,
+        };
         self.topics.put(place, tails);
         if former.is_none() {
             self.cursors.reserve(tails.partition_count());
@@ -354,11 +357,15 @@ impl LogFollower {
     /// The partitions in which the follower skips QoS 0 records from a time without a connection,
     /// each with its [`Begin::online_from`]. That offset is `None` until the follower has begun there.
     pub fn online_from(&self) -> impl Iterator<Item = (PartitionId, Option<Offset>)> {
-        let begun = self.cursors.iter();
-        let begun = begun.filter(|(_, cursor)| cursor.online_from > Offset::ZERO);
-        let begun = begun.map(|(id, cursor)| (*id, Some(cursor.online_from)));
-        let deferred = self.deferred.iter();
-        let deferred = deferred.filter(|(_, start)| **start != StartAt::Left);
+        let begun = self
+            .cursors
+            .iter()
+            .filter(|(_, cursor)| cursor.online_from > Offset::ZERO)
+            .map(|(id, cursor)| (*id, Some(cursor.online_from)));
+        let deferred = self
+            .deferred
+            .iter()
+            .filter(|(_, start)| **start != StartAt::Left);
         begun.chain(deferred.map(|(id, _)| (*id, None)))
     }
 
@@ -538,8 +545,10 @@ impl LogFollower {
         let is_asked = |cursor: &&Cursor| cursor.is_behind && cursor.next == range.start;
         let mut cursor = *self.cursors.get(&partition).filter(is_asked)?;
 
-        let limit = self.route_limit(image, partition).max(range.start);
-        let limit = limit.min(range.end);
+        let limit = self
+            .route_limit(image, partition)
+            .max(range.start)
+            .min(range.end);
         let tail = self.tail(partition)?;
         let (stop, is_blocked) = self.offer(tail, &mut cursor, limit, records, take);
         cursor.next = stop.unwrap_or(limit);
@@ -657,8 +666,12 @@ impl LogFollower {
     /// The tail of a partition in which the follower has begun.
     fn tail(&self, partition: PartitionId) -> Option<&Arc<TailPosition>> {
         let tails = &self.topics[self.place_of(partition.topic).ok()?];
-        let tail = tails.get(partition.index);
-        tail.filter(|_| !self.deferred.contains_key(&partition))
+        let tail = tails.get(partition.index)?;
+        if self.deferred.contains_key(&partition) {
+            return None;
+        }
+
+        Some(tail)
     }
 
     fn tails(&self) -> impl Iterator<Item = &Arc<TailPosition>> {

@@ -38,8 +38,8 @@ impl LogFollower {
         self.passed_routes = 0;
 
         let former = std::mem::take(&mut self.parked);
-        let former = former.list();
-        let mut parked = former.iter().peekable();
+        let positions = former.list();
+        let mut parked = positions.iter().peekable();
         let mut kept: Vec<(PartitionId, Offset)> = Vec::new();
         for (place, (id, tail)) in topics.partitions().iter().enumerate() {
             let position = parked.next_if(|(other, _)| other == id).or_else(|| {

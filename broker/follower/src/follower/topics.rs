@@ -25,8 +25,11 @@ pub(super) enum Topics {
 impl SharedTails {
     /// Takes the tails of `topics`, which must be sorted by topic id.
     pub fn new(topics: Vec<Arc<TopicTails>>) -> Self {
-        let partitions = topics.iter().flat_map(|tails| tails.partitions());
-        let partitions = partitions.map(|(id, tail)| (id, tail.cloned())).collect();
+        let partitions = topics
+            .iter()
+            .flat_map(|tails| tails.partitions())
+            .map(|(id, tail)| (id, tail.cloned()))
+            .collect();
         Self { topics, partitions }
     }
 
