@@ -156,6 +156,7 @@ async fn follow(env: &Env, url: &str) -> Result<Bytes, DownloadError> {
         if status == StatusCode::OK {
             return Ok(response.into_body());
         }
+
         let location = response.headers().get(header::LOCATION);
         let location = location.filter(|_| matches!(status.as_u16(), 301..=303 | 307 | 308));
         let Some(location) = location.and_then(|location| location.to_str().ok()) else {
@@ -163,6 +164,7 @@ async fn follow(env: &Env, url: &str) -> Result<Bytes, DownloadError> {
         };
         url = url.redirect(location).map_err(DownloadError::Redirect)?;
     }
+
     Err(DownloadError::TooManyRedirects)
 }
 
@@ -244,16 +246,19 @@ impl Url {
             Some("http") => (false, HTTP_PORT),
             _ => return Err(malformed()),
         };
+
         let authority = url.authority().ok_or_else(malformed)?;
         if authority.as_str().contains('@') {
             return Err(HttpError::Url("credentials in a URL are not supported"));
         }
+
         let host = authority.host();
         let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
         let is_loopback = host == "localhost" || address.is_ok_and(|address| address.is_loopback());
         if !is_https && !is_loopback && !is_insecure {
             return Err(HttpError::Url("http: is allowed only on loopback"));
         }
+
         let port = if authority.as_str() == host {
             default_port
         } else {
@@ -263,6 +268,7 @@ impl Url {
             Some(query) => format!("{}?{query}", url.path()),
             None => url.path().to_owned(),
         };
+
         Ok(Self {
             is_https,
             host: host.to_owned(),
@@ -375,6 +381,7 @@ impl Trust {
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| HttpError::Tls(io::Error::other(error)))?;
+
         let authorities = match self {
             Self::System => rustls_native_certs::load_native_certs().certs,
             Self::Authorities(authorities) => authorities,
@@ -388,6 +395,7 @@ impl Trust {
                 return Ok(Arc::new(pinned.with_no_client_auth()));
             }
         };
+
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(authorities);
         if roots.is_empty() {

@@ -91,6 +91,7 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
     let Some(url) = security.http_url.as_ref().filter(|_| security.enable) else {
         return Ok(None);
     };
+
     let unusable = |key, path: Option<&Path>, error: SettingError| SecurityError::Unusable {
         key,
         location: path.map_or_else(|| "its value".to_owned(), |path| path.display().to_string()),
@@ -107,6 +108,7 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
     } else {
         Ok(None)
     };
+
     let pool = Arc::new(Pool {
         env: env.clone(),
         tls: tls.map_err(|why| unusable("mainstem.auth.http.ca.file", path, why))?,
@@ -115,6 +117,7 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
         headers,
         idle: Mutex::default(),
     });
+
     let post: HttpsPost = Arc::new(move |body| {
         let pool = pool.clone();
         Box::pin(async move {
@@ -248,6 +251,7 @@ impl Pool {
             // A resolver can give `localhost` any address.
             addresses.retain(|address| address.ip().is_loopback());
         }
+
         let server = Server {
             host: self.url.host.clone(),
             addresses,
@@ -258,6 +262,7 @@ impl Pool {
         let Some(config) = &self.tls else {
             return self.open(stream).await;
         };
+
         let name = ServerName::try_from(server.host.trim_matches(['[', ']']).to_owned());
         let name = name.map_err(|_| HttpError::Url("the host is no DNS name or IP address"))?;
         let connector = TlsConnector::from(config.clone());

@@ -333,6 +333,7 @@ impl Registry {
             message: None,
         };
         source.drop_comments_if_too_large();
+
         let mut waiting = in_context(context, root.references);
         while let Some(Reference {
             name,
@@ -350,6 +351,7 @@ impl Registry {
                     "the schema exceeds 64 files or 256 KiB",
                 ));
             }
+
             let path = format!("{}/versions/{version}", subject_path(&subject));
             let stored: StoredSchema = self.call(&path, None).await?;
             waiting.extend(in_context(context_of(&subject), stored.references));
@@ -359,6 +361,7 @@ impl Registry {
             });
             source.drop_comments_if_too_large();
         }
+
         self.off_workers(move || source.with_maps()).await
     }
 
@@ -384,6 +387,7 @@ impl Registry {
                 .method(Method::POST)
                 .header(header::CONTENT_TYPE, content_type);
         }
+
         if let Some(file) = &self.options.login_file {
             let login = pool::read(&self.env, file).await;
             let login = login.map_err(|error| unusable("login file", error))?;
@@ -393,6 +397,7 @@ impl Registry {
             let login = STANDARD.encode(login.trim_ascii());
             request = request.header(header::AUTHORIZATION, format!("Basic {login}"));
         }
+
         let request = request.body(body.map(Value::to_string).unwrap_or_default().into());
         let request = request.map_err(|error| unusable("URL", error))?;
         let server = self.server().await?;

@@ -157,6 +157,7 @@ impl KafkaBroker {
         let groups = self.groups();
         let fetched = groups.fetch_offsets(caller, group, member, topics, require_stable);
         let mut topics = fetched.await?;
+
         let image = self.core.image();
         let mut commits = Vec::new();
         for OffsetTopic { name, partitions } in &mut topics {
@@ -170,6 +171,7 @@ impl KafkaBroker {
                 }
             }
         }
+
         let offsets = commits.iter().map(|(id, commit)| (*id, commit.offset));
         let moving = self.core.moved_commits(offsets.collect());
         let moved = moving.await;
@@ -180,6 +182,7 @@ impl KafkaBroker {
                 commit.offset = *offset;
             }
         }
+
         Ok(topics)
     }
 

@@ -104,6 +104,7 @@ pub fn intersection(one: &str, other: &str) -> Option<String> {
     if excludes(one, other) || excludes(other, one) {
         return None;
     }
+
     let mut one = one.split('/');
     let mut other = other.split('/');
     let mut levels = Vec::new();
@@ -123,6 +124,7 @@ pub fn intersection(one: &str, other: &str) -> Option<String> {
             _ => return None,
         }
     }
+
     Some(levels.join("/")).filter(|common| !common.is_empty())
 }
 

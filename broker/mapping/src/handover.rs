@@ -220,6 +220,7 @@ impl<'i> Handovers<'i> {
             let has_moved = route.from_now || is_measured || is_being_added;
             let addition = has_moved.then_some((&route.added, true));
             let removal = route.removed.as_ref().map(|removed| (removed, false));
+
             for (boundary, is_addition) in addition.into_iter().chain(removal) {
                 let change = Change {
                     route,
@@ -238,6 +239,7 @@ impl<'i> Handovers<'i> {
                     }
                     continue;
                 }
+
                 let loser = change.losers(image).find_map(|(id, end)| {
                     let left = unread(id).filter(|left| left.start < end)?;
                     has_passed_all = false;
@@ -246,6 +248,7 @@ impl<'i> Handovers<'i> {
                 pending.extend(loser.map(|loser| (change, loser)));
             }
         }
+
         pending.sort_unstable_by_key(|(change, _)| change.boundary.version);
         let mut handovers = Self {
             image,

@@ -150,6 +150,7 @@ fn take(
         properties.content_type = text(value).map(str::to_owned);
         return properties.content_type.is_some();
     }
+
     let user_name = match name.strip_prefix(ESCAPE) {
         Some(escaped) => escaped,
         None if name.starts_with(RESERVED_PREFIX) => {
@@ -163,6 +164,7 @@ fn take(
     if properties.user.len() >= USER_PROPERTIES_MAX {
         return false;
     }
+
     properties
         .user
         .push((user_name.to_owned(), value.to_owned()));

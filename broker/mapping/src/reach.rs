@@ -32,6 +32,7 @@ pub fn first_offset(image: &Image, filter: &str, topic: &Topic, partition: Parti
     if matches!(level, "+" | "#") || level == topic.name {
         return Offset::ZERO;
     }
+
     let routes = image.mqtt_routes.reaching(&topic.name).iter();
     let routes = routes.filter(|route| shares_first_level(route, filter));
     let starts = routes.map(|route| route.added.offset(partition));

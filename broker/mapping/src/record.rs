@@ -156,6 +156,7 @@ fn with_fields<T>(
         HeaderFormat::Binary => SmallVec::<[u8; 56]>::from_slice(&id.to_header()),
         HeaderFormat::OpaqueAsText | HeaderFormat::Text => id.to_text_header().into(),
     });
+
     let author = message.user.filter(|_| message.retain);
     let author_id = author.and_then(|author| author.id);
     let author_id = author_id.map(|UserId(id)| format.number(id, &id.to_be_bytes()));
@@ -167,6 +168,7 @@ fn with_fields<T>(
         .iter()
         .map(|(name, _)| properties::user_header(name, is_framed))
         .collect();
+
     let mut headers = SmallVec::<[Header<'_>; HEADERS_INLINE]>::new();
     if let Some((name, value)) = message.key.header {
         headers.push((name.as_bytes(), Some(value.as_bytes())));
@@ -175,6 +177,7 @@ fn with_fields<T>(
         properties::CLIENT.as_bytes(),
         Some(message.client_id.as_bytes()),
     ));
+
     if let Some(publisher) = message.user
         && (message.retain || message.always_names_user)
     {
@@ -187,6 +190,7 @@ fn with_fields<T>(
     if let Some(login) = &login {
         headers.push((properties::LOGIN.as_bytes(), Some(&login[..])));
     }
+
     properties::own_headers(message.properties, &numbers, |name, value| {
         headers.push((name.as_bytes(), Some(value)));
     });
@@ -200,6 +204,7 @@ fn with_fields<T>(
         };
         headers.push((name, Some(value.as_bytes())));
     }
+
     let mut framed;
     let value = match &stored {
         Stored::Bare => Some(message.payload),
@@ -217,6 +222,7 @@ fn with_fields<T>(
             Some(message.payload)
         }
     };
+
     write(value, &headers)
 }
 

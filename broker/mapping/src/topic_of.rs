@@ -81,11 +81,13 @@ impl<'a> TopicOf<'a> {
             self.write_published(key, &record.headers, name);
             return add(name);
         }
+
         self.write_default(key, is_usable_key, name);
         add(name);
         if let Some(named) = named(&record.headers) {
             add(named);
         }
+
         let Some(key) = key else { return };
         if self.kafka_topic == OVERFLOW_TOPIC {
             add(key);
@@ -93,6 +95,7 @@ impl<'a> TopicOf<'a> {
         if self.kafka_topic == PRESENCE_TOPIC && presence::write_name(key, name) {
             add(name);
         }
+
         for route in self.routes().to_topic(self.kafka_topic) {
             if !route.held_at(self.kafka_topic, self.partition, record.offset) {
                 continue;
@@ -130,6 +133,7 @@ impl<'a> TopicOf<'a> {
             out.push_str(name);
             return true;
         }
+
         if key.is_some_and(|key| self.write_routed(key, offset, out)) {
             return true;
         }
@@ -241,6 +245,7 @@ pub fn routes_fingerprint(image: &Image, partition: PartitionId, offsets: &Range
     let Some(topic) = image.topic_by_id(partition.topic) else {
         return 0;
     };
+
     let mut sum = 0_u64;
     for route in image.mqtt_routes.to_topic(&topic.name) {
         let start = route.added.offset(partition).max(offsets.start);
@@ -260,6 +265,7 @@ pub fn routes_fingerprint(image: &Image, partition: PartitionId, offsets: &Range
             sum = sum.wrapping_add(fnv1a(parts.into_iter().flatten()));
         }
     }
+
     sum
 }
 

@@ -145,6 +145,7 @@ impl Table {
             return Err(Error::TooLarge);
         }
         budget.spend(TABLE_BYTES)?;
+
         let mut table = Self::default();
         for metric in metrics(message) {
             let metric = metric?;
@@ -159,6 +160,7 @@ impl Table {
             if name.is_empty() || is_definition || table.by_name.contains_key(name) {
                 continue;
             }
+
             let path_bytes = path_bytes + name.len();
             budget.spend(METRIC_BYTES + path_bytes)?;
             let members = match value {
@@ -177,6 +179,7 @@ impl Table {
             };
             table.by_name.insert(name.into(), declaration);
         }
+
         for (name, declaration) in &table.by_name {
             if let Some(alias) = declaration.alias {
                 let owner = table
@@ -186,6 +189,7 @@ impl Table {
                 owner.or_insert_with(|| Some(name.clone()));
             }
         }
+
         Ok(table)
     }
 

@@ -59,6 +59,7 @@ pub fn shrink_together(partitions: &mut [&mut Tables], bytes_max: usize) -> u64 
         }
     }
     ranked.sort_unstable();
+
     let mut total_bytes: usize = partitions.iter().map(|tables| tables.memory_bytes()).sum();
     let mut living = 0;
     while total_bytes > bytes_max
@@ -70,5 +71,6 @@ pub fn shrink_together(partitions: &mut [&mut Tables], bytes_max: usize) -> u64 
             living += 1;
         }
     }
+
     living
 }

@@ -121,11 +121,13 @@ pub(crate) fn expand(bytes: &[u8]) -> Result<Cow<'_, [u8]>, Error> {
     let Some(body) = outer.body.filter(|_| outer.uuid == Some(COMPRESSED)) else {
         return Ok(bytes.into());
     };
+
     let mut decoder: Box<dyn Read + '_> = if body.starts_with(&GZIP_MAGIC) {
         Box::new(GzDecoder::new(body))
     } else {
         Box::new(ZlibDecoder::new(body))
     };
+
     let mut inner = Vec::new();
     let read = decoder
         .by_ref()

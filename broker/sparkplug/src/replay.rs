@@ -44,10 +44,12 @@ impl Replay {
         let Some(seq) = seq else {
             return false;
         };
+
         let mut crc = flate2::Crc::new();
         crc.update(payload);
         let checksums = self.checksums.get_or_insert_with(|| Box::new([0; 256]));
         let is_copy = std::mem::replace(&mut checksums[usize::from(seq)], crc.sum()) == crc.sum();
+
         let follows = |last: u8| last.wrapping_add(1) == seq;
         let is_due = self.live.map_or(is_in_pace, follows);
         // With a clock that stands still, live data can be a copy, and a loss must not end the names.
@@ -61,6 +63,7 @@ impl Replay {
             self.restart(Some(seq), sent_ms);
             return false;
         }
+
         // A repeat that has reached the last live message is over.
         let has_caught_up = stands_still && self.live == Some(seq);
         self.suspect = (!has_caught_up).then_some(seq);

@@ -68,6 +68,7 @@ impl Sequence {
             let continues = seq.is_some() && self.repeated.map(|last| last.wrapping_add(1)) == seq;
             begins || (continues && self.repeat_count < REPEAT_MESSAGES_MAX)
         });
+
         self.repeated = seq.filter(|_| is_repeat);
         self.repeat_count = if is_repeat {
             self.repeat_count.saturating_add(1)
@@ -148,6 +149,7 @@ impl Continuity {
         if let (Kind::Command, _) | (Kind::Death, None) = (topic.kind, topic.device) {
             return None;
         }
+
         let payload = message::expand(payload).ok()?;
         let Payload { seq, timestamp, .. } = Payload::parse(&payload).ok()?;
         let seq = seq.and_then(|seq| u8::try_from(seq).ok());
@@ -158,6 +160,7 @@ impl Continuity {
             self.is_suspect =
                 self.replay.note(seq, timestamp, &payload, is_in_pace) && timestamp.is_some();
         }
+
         let sequence = &mut self.sequence;
         let is_next = sequence.is_continued_by(seq) == Some(true);
         let is_new = !self.seen.contains_key(&(seq, timestamp));
@@ -168,6 +171,7 @@ impl Continuity {
             self.is_at_step = is_older && self.sent_ms >= self.born_ms && is_next && is_new;
             self.sent_ms = timestamp.or(self.sent_ms);
         }
+
         let former_ms = self
             .former_data_ms
             .filter(|ms| is_older && timestamp <= Some(*ms));
@@ -184,6 +188,7 @@ impl Continuity {
         {
             return Some(Discontinuity::Repeat);
         }
+
         let is_restart = sequence.advance(seq, timestamp);
         if topic.kind == Kind::Data {
             sequence.note_data_time(is_next, timestamp, &payload);

@@ -95,11 +95,13 @@ fn read(sender: &Arc<str>, payload: &[u8], table: &Table, sent_ms: u64) -> Resul
     let mut decoded = Decoded::default();
     let mut converter = Converter::strict();
     let mut member_converter = Converter::strict();
+
     for metric in metrics(payload) {
         let metric = metric?;
         if metric.is_definition() {
             continue;
         }
+
         match converter.resolve(&metric, table, 0) {
             Ok(resolved) => {
                 let reading = Reading {
@@ -112,6 +114,7 @@ fn read(sender: &Arc<str>, payload: &[u8], table: &Table, sent_ms: u64) -> Resul
                     timestamp_ms: metric.timestamp.unwrap_or(sent_ms),
                     quality: metric.quality()?.unwrap_or(GOOD),
                 };
+
                 let mut members = Vec::new();
                 let added =
                     reading.add_members(&metric, table, &mut member_converter, &mut members);
@@ -127,6 +130,7 @@ fn read(sender: &Arc<str>, payload: &[u8], table: &Table, sent_ms: u64) -> Resul
             Err(error) => decoded.skipped.push(error),
         }
     }
+
     Ok(decoded)
 }
 
@@ -230,6 +234,7 @@ impl Tables {
             .get(node.as_str())
             .map_or(Some(0), |node| node.sequence.latest_data_ms);
         let received_ms = u64::try_from(receipt.timestamp_ms).unwrap_or(0);
+
         match topic.kind {
             Kind::Command => return Ok(Decoded::default()),
             // Even a birth that cannot be read ends the former aliases.
@@ -243,6 +248,7 @@ impl Tables {
             }
             Kind::Data | Kind::Death => {}
         }
+
         let payload = message::expand(payload)?;
         let head = Payload::parse(&payload)?;
         let sent_ms = head.timestamp.unwrap_or(received_ms);
@@ -250,11 +256,13 @@ impl Tables {
         let unknown = Table::default();
         let may_be_foreign = (topic.device.is_some() || topic.kind == Kind::Data)
             && self.note_for_replay(&node, &key, seq, head.timestamp, &payload, receipt);
+
         if topic.kind == Kind::Birth {
             self.advance(&node, seq, head.timestamp);
             if let Some(node) = self.senders.get_mut(node.as_str()) {
                 node.sequence.clock_ms = head.timestamp.or(node.sequence.clock_ms);
             }
+
             let birth = Birth::parse(&payload)?;
             let history = self.senders.get(&key).map(|former| {
                 let keeps_aliases = birth.keeps_aliases_of(&former.birth);
@@ -271,6 +279,7 @@ impl Tables {
                 history: history.unwrap_or_default(),
                 ..SenderState::default()
             };
+
             if let Some(former) = self.senders.get_mut(&key) {
                 state.replay = std::mem::take(&mut former.replay);
             }
@@ -278,23 +287,27 @@ impl Tables {
             state.sequence.last = seq;
             state.sequence.clock_ms = head.timestamp;
             state.sequence.latest_data_ms = latest_data_ms;
+
             let mut decoded =
                 read(&key, &payload, &state.birth.table, sent_ms).unwrap_or_else(Decoded::from);
             let declared = state.birth.table.types();
             let mut ended = self.mark_dead(&key, sent_ms).readings;
             ended.retain(|stale| stale.sender != key || !declared.contains_key(&stale.name));
             decoded.readings.append(&mut ended);
+
             self.remove(&key);
             self.insert(key.clone(), state);
             self.changed.insert(key);
             return Ok(decoded);
         }
+
         if self
             .usable(&key)
             .is_some_and(|state| !is_last_birth(state.born))
         {
             self.outdate(&key);
         }
+
         match (topic.kind, topic.device) {
             (Kind::Death, Some(_)) => {
                 self.advance(&node, seq, head.timestamp);
@@ -371,11 +384,13 @@ impl Tables {
             };
             self.insert(key.clone(), unborn);
         }
+
         let SenderState { birth, history, .. } = self.senders.get(key)?;
         let older_ms = sent_ms.filter(|_| sent_ms < birth.timestamp);
         if older_ms.is_some_and(|ms| history.is_foreign(ms)) {
             return None;
         }
+
         let former_ms = older_ms.and_then(|ms| history.own_end_after(ms).min(birth.timestamp));
         if let Some(SenderState { sequence, .. }) = self.senders.get_mut(node)
             && sequence.detect_repeat(seq, sent_ms, former_ms)
@@ -383,12 +398,14 @@ impl Tables {
             // A link or a bridge has repeated a message, which must not disturb the numbers.
             return self.usable(key).map(|state| &*state.birth.table);
         }
+
         // A message that is older than all of the sender's data repeats none of it.
         let may_repeat = older_ms.is_none() || former_ms.is_some();
         self.advance(node, seq, sent_ms.filter(|_| may_repeat));
         if let Some(SenderState { sequence, .. }) = self.senders.get_mut(node) {
             sequence.note_data_time(is_next == Some(true), sent_ms, payload);
         }
+
         let state = self.senders.get_mut(key)?;
         if state.revive() {
             state.is_outdated |= is_next != Some(true);
@@ -425,6 +442,7 @@ impl Tables {
             };
             state.is_dead = true;
             let still_stale = std::mem::take(&mut state.still_stale);
+
             let declared = state.birth.table.types().into_iter();
             let declared = declared.filter(|(name, _)| !still_stale.contains(name));
             decoded
@@ -580,6 +598,7 @@ impl SenderState {
                 _ => {}
             }
         }
+
         // The data since a birth became outdated is not stored.
         state.history = History::restore(foreign_end_ms.filter(|_| !state.is_outdated));
         Ok(state)

@@ -32,6 +32,7 @@ impl<'a> Topic<'a> {
                 .next()
                 .filter(|level| (1..=ID_BYTES_MAX).contains(&level.len()))
         };
+
         let group = next()?;
         let (sender, kind) = next()?.split_at_checked(1)?;
         let kind = match kind {
@@ -47,6 +48,7 @@ impl<'a> Topic<'a> {
             "D" => Some(next()?),
             _ => return None,
         };
+
         levels.next().is_none().then_some(Self {
             group,
             kind,
@@ -75,18 +77,21 @@ pub fn route_may_split(filter: &str, key: Option<&str>, partitions: i32) -> bool
     const GROUP: usize = 1;
     const TYPE: usize = 2;
     const NODE: usize = 3;
+
     let levels: Vec<&str> = filter.split('/').collect();
     let is_of_host =
         levels.get(GROUP) == Some(&"STATE") || matches!(levels.get(TYPE), Some(&("NCMD" | "DCMD")));
     if levels[0] != NAMESPACE || is_of_host {
         return false;
     }
+
     let is_rest = |level: &str| level == "#" || level.ends_with("...}");
     let takes_whole_nodes = levels.len() <= NODE + 2
         && levels.last().is_some_and(|last| is_rest(last))
         && levels
             .get(TYPE)
             .is_none_or(|level| level.starts_with(['+', '#', '{']));
+
     let varies_within_node = |key: &str| {
         let varying = levels
             .iter()

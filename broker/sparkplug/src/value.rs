@@ -106,6 +106,7 @@ impl Converter {
             (None, Some(alias)) if self.is_lenient => format!("alias {alias}"),
             (None, _) => return Err(Error::Undeclared),
         };
+
         let datatype = type_name(
             match (
                 declared.map_or(0, |declared| declared.datatype),
@@ -119,6 +120,7 @@ impl Converter {
                 (_, own) => own,
             },
         );
+
         let value = match (metric.value, datatype) {
             (RawValue::Template(template), "Template" | UNKNOWN) => {
                 let members = declared.and_then(|declared| declared.members.as_deref());
@@ -127,6 +129,7 @@ impl Converter {
             (RawValue::DataSet(set), "DataSet" | UNKNOWN) => self.data_set(set)?,
             (value, _) => self.plain(value, datatype)?,
         };
+
         Ok(Resolved {
             name,
             datatype,
@@ -155,6 +158,7 @@ impl Converter {
                 }
                 resolved => resolved?,
             };
+
             let displaced = if metric.is_historical && depth == 0 {
                 Some(value)
             } else {
@@ -164,6 +168,7 @@ impl Converter {
                 earlier.entry(name).or_default().push(value);
             }
         }
+
         json.insert("metrics".to_owned(), present.into());
         if undecodable > 0 {
             json.insert("undecodable".to_owned(), undecodable.into());
@@ -266,6 +271,7 @@ impl Converter {
                 _ => {}
             }
         }
+
         let mut rows = Vec::new();
         for row in repeated(set, 4) {
             self.budget.spend(2 * VALUE_BYTES)?;
@@ -277,6 +283,7 @@ impl Converter {
             }
             rows.push(Value::Array(values));
         }
+
         Ok(Value::from_iter([("columns", columns), ("rows", rows)]))
     }
 
@@ -285,6 +292,7 @@ impl Converter {
             return Err(Error::TooLarge);
         }
         self.budget.spend(OBJECT_BYTES)?;
+
         let mut json = Map::new();
         if is_definition(template) {
             json.insert("is_definition".to_owned(), true.into());
@@ -292,11 +300,13 @@ impl Converter {
         if let Some(definition) = repeated(template, 4).next() {
             json.insert("template".to_owned(), self.string(definition?)?.into());
         }
+
         let parameters = repeated(template, 3).map(|parameter| self.parameter(parameter?));
         let parameters = parameters.collect::<Result<Map<_, _>, _>>()?;
         if !parameters.is_empty() {
             json.insert("parameters".to_owned(), parameters.into());
         }
+
         self.add_metrics(template, members, depth, &mut json)?;
         Ok(json.into())
     }
