@@ -143,8 +143,10 @@ struct Url {
 /// loopback. The download fails if the final status is not 200, if the body exceeds 1 MiB, or after
 /// 10 s for all redirects together.
 pub async fn get(env: Env, url: String) -> Result<Bytes, String> {
-    let body = env.timeout(GET_LIMITS.wait_max, follow(&env, &url)).await;
-    let body = body.unwrap_or_else(|_| Err(HttpError::Timeout(GET_LIMITS.wait_max).into()));
+    let body = env
+        .timeout(GET_LIMITS.wait_max, follow(&env, &url))
+        .await
+        .unwrap_or_else(|_| Err(HttpError::Timeout(GET_LIMITS.wait_max).into()));
     body.map_err(|error| error.to_string())
 }
 
@@ -157,9 +159,15 @@ async fn follow(env: &Env, url: &str) -> Result<Bytes, DownloadError> {
             return Ok(response.into_body());
         }
 
-        let location = response.headers().get(header::LOCATION);
-        let location = location.filter(|_| matches!(status.as_u16(), 301..=303 | 307 | 308));
-        let Some(location) = location.and_then(|location| location.to_str().ok()) else {
+        if !matches!(status.as_u16(), 301..=303 | 307 | 308) {
+            return Err(DownloadError::Status(status));
+        }
+
+        let Some(location) = response
+            .headers()
+            .get(header::LOCATION)
+            .and_then(|location| location.to_str().ok())
+        else {
             return Err(DownloadError::Status(status));
         };
         url = url.redirect(location).map_err(DownloadError::Redirect)?;
@@ -212,8 +220,10 @@ async fn response_to(
     request: Request<Bytes>,
     bytes_max: usize,
 ) -> Result<Response<Bytes>, HttpError> {
-    let response = sender.send_request(request.map(Full::new)).await;
-    let response = response.map_err(|error| HttpError::Http(error.into()))?;
+    let response = sender
+        .send_request(request.map(Full::new))
+        .await
+        .map_err(|error| HttpError::Http(error.into()))?;
     let (head, body) = response.into_parts();
     match Limited::new(body, bytes_max).collect().await {
         Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
@@ -390,8 +400,9 @@ impl Trust {
                     certificate,
                     algorithms,
                 });
-                let pinned = builder.dangerous();
-                let pinned = pinned.with_custom_certificate_verifier(verifier);
+                let pinned = builder
+                    .dangerous()
+                    .with_custom_certificate_verifier(verifier);
                 return Ok(Arc::new(pinned.with_no_client_auth()));
             }
         };

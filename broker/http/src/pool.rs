@@ -88,7 +88,10 @@ pub(super) enum SettingError {
 /// first connection is opened by the first call.
 pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPost>, SecurityError> {
     let security = &config.security;
-    let Some(url) = security.http_url.as_ref().filter(|_| security.enable) else {
+    if !security.enable {
+        return Ok(None);
+    }
+    let Some(url) = &security.http_url else {
         return Ok(None);
     };
 
@@ -97,11 +100,14 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
         location: path.map_or_else(|| "its value".to_owned(), |path| path.display().to_string()),
         reason: error.to_string(),
     };
-    let url = Url::parse_with(url, config.insecure);
-    let url = url.map_err(|error| unusable("mainstem.auth.http.url", None, error.into()))?;
+    let url = Url::parse_with(url, config.insecure)
+        .map_err(|error| unusable("mainstem.auth.http.url", None, error.into()))?;
+
     let path = security.http_headers_file.as_deref();
-    let headers = headers(env, &url, path).await;
-    let headers = headers.map_err(|why| unusable("mainstem.auth.http.headers.file", path, why))?;
+    let headers = headers(env, &url, path)
+        .await
+        .map_err(|why| unusable("mainstem.auth.http.headers.file", path, why))?;
+
     let path = security.http_ca_file.as_deref();
     let tls = if url.is_https {
         trust(env, path).await.map(Some)
@@ -131,8 +137,10 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
 pub(super) async fn read(env: &Env, path: &Path) -> Result<Vec<u8>, SettingError> {
     let fs = env.fs.clone();
     let path = path.to_owned();
-    let read = env.blocking("read secret", move || fs.read(&path, FILE_BYTES_MAX));
-    let read = read.await.ok_or(SettingError::ShuttingDown)?;
+    let read = env
+        .blocking("read secret", move || fs.read(&path, FILE_BYTES_MAX))
+        .await
+        .ok_or(SettingError::ShuttingDown)?;
     Ok(read?)
 }
 
@@ -149,8 +157,10 @@ pub(super) async fn trust(
             Trust::Authorities(all.map_err(|_| SettingError::NotPem)?)
         }
     };
-    let config = env.blocking("system-cas", move || trust.config()).await;
-    let config = config.ok_or(SettingError::ShuttingDown)?;
+    let config = env
+        .blocking("system-cas", move || trust.config())
+        .await
+        .ok_or(SettingError::ShuttingDown)?;
     Ok(config?)
 }
 
@@ -245,8 +255,12 @@ impl Pool {
 
     async fn connect(&self) -> Result<Connection, HttpError> {
         let name = format!("{}:{}", self.url.host, self.url.port);
-        let addresses = self.env.net.resolve(&name).await;
-        let mut addresses = addresses.map_err(HttpError::Connect)?;
+        let mut addresses = self
+            .env
+            .net
+            .resolve(&name)
+            .await
+            .map_err(HttpError::Connect)?;
         if self.tls.is_none() && !self.is_insecure {
             // A resolver can give `localhost` any address.
             addresses.retain(|address| address.ip().is_loopback());
@@ -263,8 +277,8 @@ impl Pool {
             return self.open(stream).await;
         };
 
-        let name = ServerName::try_from(server.host.trim_matches(['[', ']']).to_owned());
-        let name = name.map_err(|_| HttpError::Url("the host is no DNS name or IP address"))?;
+        let name = ServerName::try_from(server.host.trim_matches(['[', ']']).to_owned())
+            .map_err(|_| HttpError::Url("the host is no DNS name or IP address"))?;
         let connector = TlsConnector::from(config.clone());
         let stream = connector.connect(name, stream).await;
         self.open(stream.map_err(handshake_error)?).await

@@ -389,8 +389,9 @@ impl Registry {
         }
 
         if let Some(file) = &self.options.login_file {
-            let login = pool::read(&self.env, file).await;
-            let login = login.map_err(|error| unusable("login file", error))?;
+            let login = pool::read(&self.env, file)
+                .await
+                .map_err(|error| unusable("login file", error))?;
             if !login.contains(&b':') {
                 return Err(unusable("login file", "expected USER:PASSWORD"));
             }
@@ -398,8 +399,9 @@ impl Registry {
             request = request.header(header::AUTHORIZATION, format!("Basic {login}"));
         }
 
-        let request = request.body(body.map(Value::to_string).unwrap_or_default().into());
-        let request = request.map_err(|error| unusable("URL", error))?;
+        let request = request
+            .body(body.map(Value::to_string).unwrap_or_default().into())
+            .map_err(|error| unusable("URL", error))?;
         let server = self.server().await?;
         Ok(server.send(&self.env, request, REQUEST_LIMITS).await?)
     }

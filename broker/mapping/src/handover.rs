@@ -184,12 +184,18 @@ impl Change<'_> {
     /// The partitions that have lost MQTT topics, each with the change's offset.
     fn losers(&self, image: &Image) -> impl Iterator<Item = (PartitionId, Offset)> {
         let target = image.topics.get(&self.route.topic);
-        let measured = self.boundary.offsets.keys();
-        let measured = measured.filter(move |id| self.is_addition || target == Some(*id));
+        let measured = self
+            .boundary
+            .offsets
+            .keys()
+            .filter(move |id| self.is_addition || target == Some(*id))
+            .filter_map(move |id| image.topic_by_id(*id));
         let all = (!self.boundary.is_settled).then(|| image.topics_by_id.values());
-        let unsettled = all.into_iter().flatten();
-        let unsettled = unsettled.filter(move |topic| self.is_unsettled_in(image, topic));
-        let measured = measured.filter_map(move |id| image.topic_by_id(*id));
+        let unsettled = all
+            .into_iter()
+            .flatten()
+            .filter(move |topic| self.is_unsettled_in(image, topic));
+
         measured.chain(unsettled).flat_map(move |topic| {
             partitions(topic).map(move |id| (id, self.offset(image, topic, id)))
         })

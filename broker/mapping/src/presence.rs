@@ -53,8 +53,11 @@ pub fn write_name(client_id: &str, out: &mut String) -> bool {
 pub fn alias(name: &str, value: &[u8]) -> Option<String> {
     let client = name.strip_prefix(LEVEL)?.strip_prefix('/')?;
     let mut fields = value.split(|byte| *byte == b',').map(std::str::from_utf8);
-    let event = fields.next()?.ok()?.strip_prefix("{\"event\":\"")?;
-    let event = event.strip_suffix('"')?;
+    let event = fields
+        .next()?
+        .ok()?
+        .strip_prefix("{\"event\":\"")?
+        .strip_suffix('"')?;
     let node = fields.next()?.ok()?.strip_prefix("\"node\":")?;
     let alias = format!("{ALIAS_LEVEL}/brokers/{node}/clients/{client}/{event}");
     (alias.len() <= TOPIC_BYTES_MAX).then_some(alias)

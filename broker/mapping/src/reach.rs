@@ -33,8 +33,12 @@ pub fn first_offset(image: &Image, filter: &str, topic: &Topic, partition: Parti
         return Offset::ZERO;
     }
 
-    let routes = image.mqtt_routes.reaching(&topic.name).iter();
-    let routes = routes.filter(|route| shares_first_level(route, filter));
-    let starts = routes.map(|route| route.added.offset(partition));
-    starts.min().unwrap_or(Offset::ZERO)
+    image
+        .mqtt_routes
+        .reaching(&topic.name)
+        .iter()
+        .filter(|route| shares_first_level(route, filter))
+        .map(|route| route.added.offset(partition))
+        .min()
+        .unwrap_or(Offset::ZERO)
 }

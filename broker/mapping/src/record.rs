@@ -157,11 +157,14 @@ fn with_fields<T>(
         HeaderFormat::OpaqueAsText | HeaderFormat::Text => id.to_text_header().into(),
     });
 
-    let author = message.user.filter(|_| message.retain);
-    let author_id = author.and_then(|author| author.id);
-    let author_id = author_id.map(|UserId(id)| format.number(id, &id.to_be_bytes()));
-    let login = author.and(message.login_rights);
-    let login = login.map(|rights| format.opaque(&rights.encode()));
+    let author = if message.retain { message.user } else { None };
+    let author_id = author
+        .and_then(|author| author.id)
+        .map(|UserId(id)| format.number(id, &id.to_be_bytes()));
+    let login = author
+        .and(message.login_rights)
+        .map(|rights| format.opaque(&rights.encode()));
+
     let user = &message.properties.user;
     let is_framed = matches!(stored, Stored::Framed { .. } | Stored::PrefixAlone { .. });
     let names: Vec<Name<'_>> = user

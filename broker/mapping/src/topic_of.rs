@@ -111,11 +111,14 @@ impl<'a> TopicOf<'a> {
 
     /// Returns the prefix that a record's key must have for the MQTT topic to begin with `prefix`.
     pub fn key_prefix<'p>(&self, prefix: &'p str) -> KeyPrefix<'p> {
+        if !self.is_mqtt || self.kafka_topic == OVERFLOW_TOPIC {
+            return KeyPrefix(&[]);
+        }
+
         let rest = prefix
             .strip_prefix(self.kafka_topic)
             .and_then(|rest| rest.strip_prefix('/'));
-        let is_known = self.is_mqtt && self.kafka_topic != OVERFLOW_TOPIC;
-        KeyPrefix(rest.filter(|_| is_known).unwrap_or_default().as_bytes())
+        KeyPrefix(rest.unwrap_or_default().as_bytes())
     }
 
     /// Whether the Kafka topic is the broker's `mqtt.presence`.
@@ -127,7 +130,11 @@ impl<'a> TopicOf<'a> {
     fn write_produced(&self, key: Option<&str>, record: &RecordView<'_>, out: &mut String) -> bool {
         let offset = record.offset;
         let is_ours = |name: &&str| self.routes_back(name, offset);
-        let whole = key.filter(|_| self.kafka_topic == OVERFLOW_TOPIC);
+        let whole = if self.kafka_topic == OVERFLOW_TOPIC {
+            key
+        } else {
+            None
+        };
         let named = named(&record.headers).filter(is_ours);
         if let Some(name) = named.or_else(|| whole.filter(is_ours)) {
             out.push_str(name);
@@ -159,7 +166,8 @@ impl<'a> TopicOf<'a> {
                 value.and_then(|value| std::str::from_utf8(value).ok())
             }
             Some((name, _)) if name == HEADER_ROUTED.as_bytes() => key,
-            _ => key.filter(|_| self.kafka_topic == OVERFLOW_TOPIC),
+            _ if self.kafka_topic == OVERFLOW_TOPIC => key,
+            _ => None,
         };
         match whole.filter(|whole| topic::is_legal_name(whole)) {
             Some(whole) => out.push_str(whole),

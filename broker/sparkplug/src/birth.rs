@@ -182,11 +182,11 @@ impl Table {
 
         for (name, declaration) in &table.by_name {
             if let Some(alias) = declaration.alias {
-                let owner = table
+                table
                     .by_alias
                     .entry(alias)
-                    .and_modify(|owner| *owner = None);
-                owner.or_insert_with(|| Some(name.clone()));
+                    .and_modify(|owner| *owner = None)
+                    .or_insert_with(|| Some(name.clone()));
             }
         }
 
@@ -200,7 +200,9 @@ impl Table {
             put(&mut metric, 1, Wire::Bytes(name.as_bytes()));
             put_number(&mut metric, 2, declaration.alias);
             put_number(&mut metric, 4, Some(declaration.datatype));
-            put_number(&mut metric, 11, bd_seq.filter(|_| **name == *BD_SEQ));
+            if **name == *BD_SEQ {
+                put_number(&mut metric, 11, bd_seq);
+            }
             if let Some(members) = &declaration.members {
                 put(&mut metric, 18, Wire::Bytes(&members.encode(None)));
             }

@@ -118,8 +118,9 @@ pub fn expanded_bytes(bytes: &[u8]) -> usize {
 /// Returns the payload inside a compressed payload, and any other payload unchanged.
 pub(crate) fn expand(bytes: &[u8]) -> Result<Cow<'_, [u8]>, Error> {
     let outer = Payload::parse(bytes)?;
-    let Some(body) = outer.body.filter(|_| outer.uuid == Some(COMPRESSED)) else {
-        return Ok(bytes.into());
+    let body = match outer.body {
+        Some(body) if outer.uuid == Some(COMPRESSED) => body,
+        _ => return Ok(bytes.into()),
     };
 
     let mut decoder: Box<dyn Read + '_> = if body.starts_with(&GZIP_MAGIC) {

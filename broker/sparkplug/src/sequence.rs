@@ -69,12 +69,13 @@ impl Sequence {
             begins || (continues && self.repeat_count < REPEAT_MESSAGES_MAX)
         });
 
-        self.repeated = seq.filter(|_| is_repeat);
-        self.repeat_count = if is_repeat {
-            self.repeat_count.saturating_add(1)
+        if is_repeat {
+            self.repeated = seq;
+            self.repeat_count = self.repeat_count.saturating_add(1);
         } else {
-            0
-        };
+            self.repeated = None;
+            self.repeat_count = 0;
+        }
         is_repeat
     }
 

@@ -386,7 +386,11 @@ impl Tables {
         }
 
         let SenderState { birth, history, .. } = self.senders.get(key)?;
-        let older_ms = sent_ms.filter(|_| sent_ms < birth.timestamp);
+        let older_ms = if sent_ms < birth.timestamp {
+            sent_ms
+        } else {
+            None
+        };
         if older_ms.is_some_and(|ms| history.is_foreign(ms)) {
             return None;
         }
@@ -401,7 +405,8 @@ impl Tables {
 
         // A message that is older than all of the sender's data repeats none of it.
         let may_repeat = older_ms.is_none() || former_ms.is_some();
-        self.advance(node, seq, sent_ms.filter(|_| may_repeat));
+        let repeatable_ms = if may_repeat { sent_ms } else { None };
+        self.advance(node, seq, repeatable_ms);
         if let Some(SenderState { sequence, .. }) = self.senders.get_mut(node) {
             sequence.note_data_time(is_next == Some(true), sent_ms, payload);
         }
@@ -443,8 +448,12 @@ impl Tables {
             state.is_dead = true;
             let still_stale = std::mem::take(&mut state.still_stale);
 
-            let declared = state.birth.table.types().into_iter();
-            let declared = declared.filter(|(name, _)| !still_stale.contains(name));
+            let declared = state
+                .birth
+                .table
+                .types()
+                .into_iter()
+                .filter(|(name, _)| !still_stale.contains(name));
             decoded
                 .readings
                 .extend(declared.map(|(name, datatype)| Reading {
@@ -575,11 +584,9 @@ impl SenderState {
         put_number(&mut stored, 5, self.is_outdated.then_some(1));
         put_number(&mut stored, 7, self.history.foreign_end_ms());
         // A living sender's number changes without a new record.
-        put_number(
-            &mut stored,
-            6,
-            self.sequence.last.filter(|_| self.is_dead).map(u64::from),
-        );
+        if self.is_dead {
+            put_number(&mut stored, 6, self.sequence.last.map(u64::from));
+        }
         stored
     }
 
@@ -600,7 +607,10 @@ impl SenderState {
         }
 
         // The data since a birth became outdated is not stored.
-        state.history = History::restore(foreign_end_ms.filter(|_| !state.is_outdated));
+        if state.is_outdated {
+            foreign_end_ms = None;
+        }
+        state.history = History::restore(foreign_end_ms);
         Ok(state)
     }
 }

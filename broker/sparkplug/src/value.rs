@@ -301,8 +301,9 @@ impl Converter {
             json.insert("template".to_owned(), self.string(definition?)?.into());
         }
 
-        let parameters = repeated(template, 3).map(|parameter| self.parameter(parameter?));
-        let parameters = parameters.collect::<Result<Map<_, _>, _>>()?;
+        let parameters = repeated(template, 3)
+            .map(|parameter| self.parameter(parameter?))
+            .collect::<Result<Map<_, _>, _>>()?;
         if !parameters.is_empty() {
             json.insert("parameters".to_owned(), parameters.into());
         }
