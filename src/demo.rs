@@ -44,12 +44,14 @@ async fn add_rules(node: &Node, password: &str) -> Result<(), AdminError> {
     let (Some(security), Some(broker)) = (&node.security, &node.broker) else {
         unreachable!("the demo's settings are those of a broker with security");
     };
+
     let caller = Caller::anonymous(Protocol::Admin, (Ipv4Addr::LOCALHOST, 0).into(), "");
     for name in [trouble::REJECTED, trouble::WITHHELD] {
         let password = NewPassword::Chosen(password.to_owned());
         let roles = vec!["device".to_owned()];
         security.users().add(&caller, name, password, roles).await?;
     }
+
     let acl = Acl {
         principal: "Role:device".to_owned(),
         resource: ResourceType::Topic,
@@ -63,6 +65,7 @@ async fn add_rules(node: &Node, password: &str) -> Result<(), AdminError> {
         .authorizer()
         .create_acls(&caller, vec![acl])
         .await?;
+
     let quota = QuotaChange {
         entity: QuotaEntity {
             user: None,
@@ -80,6 +83,7 @@ async fn add_schema(node: &Node) -> Result<(), mqtt_api::Error> {
     let Some(operator) = &node.operator else {
         unreachable!("the demo's settings are those of a broker");
     };
+
     let caller = Caller::anonymous(Protocol::Admin, (Ipv4Addr::LOCALHOST, 0).into(), "");
     let topic = NewTopic {
         name: turbine::TOPIC.to_owned(),
@@ -88,6 +92,7 @@ async fn add_schema(node: &Node) -> Result<(), mqtt_api::Error> {
         configs: Default::default(),
     };
     operator.create_topic(&caller, topic).await?;
+
     let file = SchemaFile {
         name: "turbine.proto".to_owned(),
         text: turbine::SCHEMA.to_owned(),

@@ -79,6 +79,7 @@ fn run_process(
         eprintln!("mainstem: {WORKERS_VARIABLE} must be a number from 1 to {WORKERS_MAX}");
         return ExitCode::from(settings::INVALID);
     };
+
     if let Err(error) = logging::start(config) {
         eprintln!("mainstem: {}", escape::line(&error));
         return ExitCode::from(settings::INVALID);
@@ -86,6 +87,7 @@ fn run_process(
     for warning in &loaded.warnings {
         tracing::warn!(%warning, "check the configuration");
     }
+
     stop_the_process_on_panic();
     let code = run_node(config.clone(), workers, run).unwrap_or_else(|error| {
         eprintln!("mainstem: failed to start the async runtime: {error}");
@@ -107,13 +109,16 @@ fn run_node(
         }
         SchedulerKind::Tokio => Workers::Tokio(TokioWorkers::start(count)?),
     };
+
     // The handlers are registered before the watchdog takes over the signals, so that no signal is
     // missed.
     let signals = workers.block_on(async { Signals::listen() })?;
     let limits = Limits::new(Duration::from_millis(config.drain_ms));
     watchdog::start(workers.clone(), limits)?;
+
     let served = workers.block_on(run(workers.env(), config, signals));
     workers.shut_down(BLOCKED_THREADS_WAIT_MAX);
+
     let Err(error) = served else {
         return Ok(ExitCode::SUCCESS);
     };

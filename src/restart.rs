@@ -76,11 +76,13 @@ impl Restart {
         if env.now().saturating_sub(began) >= RELAPSE {
             self.count = 0;
         }
+
         let needed = PROBES_MIN << self.count.min(DOUBLINGS_MAX);
         tracing::error!(
             seconds = needed,
             "storage has failed; the node restarts once its disk has worked for that long"
         );
+
         let mut passed = 0;
         let mut reported = None;
         while passed < needed {

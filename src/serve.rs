@@ -113,6 +113,7 @@ pub(crate) async fn serve(
         mut interrupt,
         hangup,
     } = signals;
+
     let is_new = !env.fs.exists(&config.data_dir).unwrap_or(true);
     let data_dir = data_dir::lock(&env, &config.data_dir)?;
     if config.security.enable {
@@ -121,6 +122,7 @@ pub(crate) async fn serve(
     if let Ok(space) = env.fs.space(&config.data_dir) {
         config.fit_to_disk(space.total);
     }
+
     let deps = NodeDeps::load(env, Arc::new(config), StoreKind::RocksDb).await?;
     let mut restart = Restart::new(&deps.registry)?;
     let admin_config = deps.config.clone();
@@ -131,10 +133,12 @@ pub(crate) async fn serve(
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };
+
     let node = &serving.node;
     node.env
         .spawn("sighup", reload_on(hangup, serving.tls.clone()));
     announce(&node.config, &serving.addresses);
+
     let mut is_restarting = false;
     tokio::select! {
         () = restart.due(node) => {
@@ -153,6 +157,7 @@ pub(crate) async fn serve(
             return Err(why.into());
         }
     }
+
     systemd::status("draining");
     serving.drain().await;
     tracing::info!("drained");
@@ -166,6 +171,7 @@ pub(crate) async fn serve(
             () = std::future::ready(()) => return Err(ServeError::Restart(restart.exec())),
         }
     }
+
     drop(data_dir);
     Ok(())
 }
@@ -181,8 +187,10 @@ pub(crate) async fn start(
     let env = deps.env.clone();
     let config = deps.config.clone();
     let began = env.now();
+
     let explain = |error| naming_its_setting(error, &config);
     let mut listeners = Listeners::bind(&env, &config).await.map_err(explain)?;
+
     let segment_files = match config.configured_value_of("mainstem.open.files.max") {
         Some(_) => config.storage.open_files_max,
         None => (config.storage.open_files_max).max(metrics::spare_segment_files()),
@@ -196,6 +204,7 @@ pub(crate) async fn start(
     if let Some(workers) = mainstem_process::workers::workers() {
         listeners.set_workers(workers);
     }
+
     let device_files = listeners.device_files().cloned();
     let tls = listeners.tls().to_vec();
     let admin = Arc::new(Admin::new(deps.registry.clone()));
@@ -210,9 +219,11 @@ pub(crate) async fn start(
     deps.advertised = listeners.advertised();
     deps.mqtt_addresses = listeners.mqtt_addresses(&config);
     let mut node = Node::start(deps).await.map_err(explain)?;
+
     let following = crate::log_level::follow(config.clone(), node.metadata.clone());
     env.spawn("log level", following);
     env.spawn("slow syncs", slow_syncs::explain_once(node.core.clone()));
+
     let addresses = Addresses {
         cluster: node.cluster_address(),
         clients: listeners.addresses(),
@@ -233,6 +244,7 @@ pub(crate) async fn start(
         mainstem_admin_api::certificates::serve(peers, &admin);
         mainstem_admin_api::comparison::serve(&env, peers, &admin)?;
     }
+
     admin.started(started(
         &node,
         addresses.clone(),
@@ -240,6 +252,7 @@ pub(crate) async fn start(
         tls.clone(),
         device_files,
     ));
+
     let took_ms = (env.now() - began).as_millis();
     tracing::info!(took_ms, "ready");
     Ok(Serving {

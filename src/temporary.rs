@@ -71,6 +71,7 @@ pub(crate) fn run(
             path: directory.path().to_owned(),
             error,
         })?;
+
         // The setting is text, which cannot hold every path.
         config.data_dir = directory.path().to_owned();
         if let Ok(space) = env.fs.space(&config.data_dir) {
@@ -80,6 +81,7 @@ pub(crate) fn run(
         if admin_login == AdminLogin::Off {
             admin_config.security.enable = false;
         }
+
         let deps = NodeDeps::load(env, Arc::new(config), StoreKind::RocksDb).await?;
         // A signal during the start is handled afterwards, since only a drain closes the node's files.
         let serving = serve::start(deps, &admin_config).await?;
@@ -91,6 +93,7 @@ pub(crate) fn run(
         serving.drain().await;
         result
     });
+
     // The node's threads have ended, so nothing writes to the directory any more.
     let Err(error) = directory.remove() else {
         return code;

@@ -82,6 +82,7 @@ impl Fs for MemFs {
         if !state.dirs.contains(path) {
             return Err(io::ErrorKind::NotFound.into());
         }
+
         let name = |p: &Path| p.file_name().map(|n| n.to_string_lossy().into_owned());
         let inside = |p: &&PathBuf| p.parent() == Some(path);
         let dirs = state.dirs.iter().filter(inside).filter_map(|p| {
@@ -102,6 +103,7 @@ impl Fs for MemFs {
                     len: content.read().len() as u64,
                 })
             });
+
         let mut entries: Vec<DirEntry> = dirs.chain(files).collect();
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)

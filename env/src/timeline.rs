@@ -153,6 +153,7 @@ impl Timeline {
     fn stepped_age_ms(&self, stamp_ms: i64) -> i64 {
         let wall_age_ms = self.now_ms.saturating_sub(stamp_ms);
         let is_past = wall_age_ms >= 0;
+
         // `since_ms` is the time that has passed since `end_ms`, the end of the period that is looked at.
         let mut since_ms: i64 = 0;
         let mut end_ms = self.now_ms;
@@ -170,12 +171,14 @@ impl Timeline {
                     return age_ms;
                 }
             }
+
             since_ms = since_ms.saturating_add(end_ms.saturating_sub(step.to_ms).max(0));
             if (step.from_ms..step.to_ms).contains(&stamp_ms) {
                 jumped_over_ms.get_or_insert(since_ms);
             }
             end_ms = step.from_ms;
         }
+
         let is_of_first_period =
             !self.steps.is_truncated && stamp_ms <= end_ms.saturating_add(LATE_MS_MAX);
         let age_ms = if is_of_first_period {

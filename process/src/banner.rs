@@ -18,6 +18,7 @@ fn client_rows(config: &Config, clients: &ClientAddresses) -> Vec<(String, Strin
             kafka.address, kafka.advertised
         )
     };
+
     let first = clients.kafka(KAFKA_LISTENER).into_iter();
     let mut rows: Vec<_> = first
         .map(|kafka| ("Kafka".to_owned(), row(kafka)))
@@ -27,6 +28,7 @@ fn client_rows(config: &Config, clients: &ClientAddresses) -> Vec<(String, Strin
             .named()
             .map(|kafka| (format!("Kafka {}", kafka.listener), row(kafka))),
     );
+
     let path = config.mqtt.ws_path.as_deref().unwrap_or("/mqtt");
     for (name, scheme, address, path) in [
         ("MQTT", "", clients.mqtt, ""),
@@ -40,6 +42,7 @@ fn client_rows(config: &Config, clients: &ClientAddresses) -> Vec<(String, Strin
         let value = format!("{}  ({})", one.address, one.transport);
         (format!("MQTT {}", one.listener), value)
     }));
+
     rows
 }
 
@@ -138,12 +141,14 @@ pub fn text(config: &Config, addresses: &Addresses) -> String {
         ("Data".to_owned(), config.data_dir.display().to_string()),
         ("Flush".to_owned(), flush_policy(config)),
     ]);
+
     let mut out = String::new();
     // Writing to a string does not fail.
     let _ = writeln!(out, "\nMainstem {} is ready.\n", env!("CARGO_PKG_VERSION"));
     for (name, value) in rows {
         let _ = writeln!(out, "  {name:<15} {value}");
     }
+
     if let Some(examples) = addresses
         .clients
         .as_ref()

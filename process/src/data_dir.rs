@@ -29,6 +29,7 @@ pub fn lock(env: &Env, dir: &Path) -> Result<Box<dyn DirLock>, DataDirError> {
         let dir = dir.display().to_string();
         return Err(DataDirError::OfKafka { dir });
     }
+
     let locked = env.fs.create_dir_all(dir);
     let locked = locked.and_then(|()| env.fs.lock(&dir.join(LOCK_FILE)));
     locked.map_err(|source| {

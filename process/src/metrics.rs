@@ -76,6 +76,7 @@ pub fn open_files_max(wanted: usize) -> usize {
             Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
         }
     }
+
     // A process without a limit of open files has no limit for segments either.
     let room = current.map_or(u64::MAX, |files| files / SEGMENTS_PART);
     let room = usize::try_from(room).unwrap_or(usize::MAX).max(1);

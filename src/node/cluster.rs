@@ -31,6 +31,7 @@ impl Cluster {
         let Some(listen) = config.cluster.listen_address() else {
             return Ok(None);
         };
+
         let secret = config.cluster.secret.bytes().map(Secret::new).transpose()?;
         let options = PeersOptions {
             node: BrokerId(config.node_id),
@@ -44,6 +45,7 @@ impl Cluster {
             },
         };
         let peers = Peers::start(&deps.env, options, &deps.registry).await?;
+
         let listening = peers.local_addr().unwrap_or(listen);
         let advertise = config.cluster.advertise.clone();
         Ok(Some(Self {
@@ -70,6 +72,7 @@ pub(super) async fn start_metadata(
     let Some(cluster) = cluster else {
         return Metadata::start(env.clone(), options).await;
     };
+
     let together = ClusterOptions {
         transport: std::sync::Arc::new(PeersTransport::new(cluster.peers.clone())),
         seeds: config.cluster.seeds.clone(),

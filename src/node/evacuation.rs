@@ -83,6 +83,7 @@ impl RunningListeners {
         let mut is_kafka_closed = false;
         let mut pacer = CohortPacer::default();
         let mut images = core.metadata.changes();
+
         loop {
             images.borrow_and_update();
             let is_calm = isolated_checks == 0
@@ -97,6 +98,7 @@ impl RunningListeners {
             } else {
                 env.sleep(CHECK_INTERVAL).await;
             }
+
             // Isolation counts only from the second check, because after a pause of the process the
             // connections may be back by then.
             let was_isolated = isolated_checks >= 2;
@@ -110,6 +112,7 @@ impl RunningListeners {
                 is_kafka_closed = !is_kafka_closed;
                 set_closed(&self.kafka, is_kafka_closed);
             }
+
             // Clients are counted, not connections: health checks and rejected clients would keep a
             // drain from ending.
             let clients = broker.mqtt().connected_clients();
@@ -129,6 +132,7 @@ impl RunningListeners {
         for listening in &self.mqtt {
             listening.stop_accepting();
         }
+
         let env = &core.env;
         let reserve = CLOSING_RESERVE.min(deadline.saturating_sub(env.now()) / 2);
         let end = deadline - reserve;
@@ -136,6 +140,7 @@ impl RunningListeners {
         let mut pacer = CohortPacer::default();
         let mut clients = self.mqtt_connections();
         tracing::info!(clients, "moving mqtt clients to other nodes");
+
         while let Some(left) = end.checked_sub(env.now())
             && others_serve(core, peers)
         {

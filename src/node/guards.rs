@@ -221,6 +221,7 @@ impl Guards {
             }),
             ..ListenerOptions::new(label(listener), listener.address, listener.connections_max)
         };
+
         let handshake = HandshakeSettings {
             setup: TlsSetup::of(tls, tls.mqtt_provider),
             client_auth: tls.mqtt_client_auth,
@@ -234,6 +235,7 @@ impl Guards {
             };
             options.tls = options.tls.take().map(|acceptor| acceptor.advising(&key));
         }
+
         Ok(options)
     }
 

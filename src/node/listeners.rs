@@ -261,11 +261,13 @@ impl ClientListeners {
             let advertised = advertised.cloned().unwrap_or_else(listening);
             kafka.insert(name.to_owned(), (bound, advertised));
         }
+
         let mut mqtt = Vec::new();
         for listener in config.mqtt_listeners() {
             let bound = Bound::bind(env, guards.mqtt(config, &listener)?).await?;
             mqtt.push((bound, listener));
         }
+
         Ok(Self { kafka, mqtt })
     }
 
@@ -287,6 +289,7 @@ impl ClientListeners {
         let config = &node.config;
         let registry = &node.registry;
         let net = NetMetrics::register(registry)?;
+
         let kafka = KafkaProtocol::new(KafkaDeps {
             env: env.clone(),
             config: config.clone(),
@@ -303,6 +306,7 @@ impl ClientListeners {
         if let Some(pacer) = mqtt.pacer() {
             broker.core().pace_forwarding(pacer);
         }
+
         let mut serving = RunningListeners::default();
         for (bound, listener) in self.mqtt {
             let mut bound = audited(bound, broker, Protocol::Mqtt);
@@ -319,6 +323,7 @@ impl ClientListeners {
                 .kafka
                 .push(bound.serve(env, &net, kafka.handler(&name)));
         }
+
         Ok(serving)
     }
 }

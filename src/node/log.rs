@@ -20,10 +20,12 @@ pub(super) async fn start_log(
     if deps.config.cluster.roles.is_gateway() {
         return start_empty(deps).await;
     }
+
     let image = metadata.image();
     let known = image.brokers.get(&BrokerId(deps.config.node_id));
     // A registration with the same id but another directory belongs to a node that was replaced.
     let is_known = known.is_some_and(|known| known.directory_id == deps.identity.directory_id);
+
     let env = deps.env.clone();
     let options = log_options(deps);
     if options.journal_bytes.saturating_mul(options.shards as u64) > options.journal_total_bytes_max
@@ -34,6 +36,7 @@ pub(super) async fn start_log(
             "mainstem.journal.total.bytes limits the journals to less than mainstem.journal.bytes"
         );
     }
+
     if is_known {
         Log::start_existing(env, options, &deps.registry).await
     } else {
@@ -47,6 +50,7 @@ pub(super) fn apply_metadata(log: &Log, config: &Config, metadata: &Metadata) {
     if image.feature_level >= FeatureLevel::V4 {
         log.allow_checkpoint_updates();
     }
+
     let dynamic = image.dynamic_config(BrokerId(config.node_id), "producer.id.expiration.ms");
     let dynamic = dynamic.and_then(|text| text.parse().ok());
     log.set_producer_expiry_ms(dynamic.unwrap_or(config.kafka.producer_id_expiration_ms));
@@ -71,6 +75,7 @@ fn log_options(deps: &NodeDeps) -> LogOptions {
     let storage = &config.storage;
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let is_unset = |key| config.configured_value_of(key).is_none();
+
     LogOptions {
         shards: if storage.shards == 0 {
             cores

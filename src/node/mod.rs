@@ -285,7 +285,9 @@ impl Node {
                 is_certificate_revoked(&metadata.image().security, names)
             });
         }
+
         self.serving = listeners.serve(self)?;
+
         if let Some(broker) = &self.broker {
             let follow = limits::follow(self.serving.clone(), broker.clone());
             let follow = self.stop.clone().run_until_cancelled_owned(follow);
@@ -293,6 +295,7 @@ impl Node {
                 follow.await;
             });
         }
+
         if let (Some(_), Some(broker)) = (&self.cluster, &self.broker) {
             let env = self.env.clone();
             let broker = broker.clone();
@@ -303,6 +306,7 @@ impl Node {
                 evacuate.await;
             });
         }
+
         Ok(())
     }
 

@@ -59,8 +59,10 @@ impl ClusterTicketKeys {
         if config.cluster_tls() != ClusterTls::Require || config.cluster.secret.bytes().is_none() {
             return None;
         }
+
         let keys = Arc::new(TicketKeys::new(&deps.env));
         peers.serve(Service::TICKET_KEYS, Arc::new(KeyService(keys.clone())));
+
         let exchange = Exchange {
             env: deps.env.clone(),
             peers: peers.clone(),
@@ -72,6 +74,7 @@ impl ClusterTicketKeys {
         deps.env.spawn("ticket keys", async move {
             exchanging.await;
         });
+
         Some(Self {
             keys,
             exchanging: stop.drop_guard(),

@@ -269,6 +269,7 @@ impl Fs for RealFs {
                 options.create(true).truncate(true);
             }
         }
+
         let file = options.open(path).map_err(no_file)?;
         if !file.metadata()?.is_file() {
             return Err(not_regular());

@@ -327,6 +327,7 @@ impl MemoryShare {
                 waiting.fetch_sub(1, SeqCst);
             }
         }
+
         let arrival = |lane: usize| queues.lanes[lane].front().map_or(u64::MAX, |w| w.arrival);
         let older = usize::from(arrival(1) < arrival(0));
         for lane in [older, 0] {
@@ -342,6 +343,7 @@ impl MemoryShare {
             account.waiting[lane].fetch_sub(1, SeqCst);
             return queues.lanes[lane].pop_front().map(|waiter| (waiter, lease));
         }
+
         None
     }
 }

@@ -123,6 +123,7 @@ impl Pacer {
             passed: Notify::new(),
             slots: Mutex::default(),
         });
+
         let gate = epoll::create(CreateFlags::CLOEXEC)?;
         epoll::add(&gate, &queue.sockets, EventData::new_u64(0), EventFlags::IN)?;
         #[expect(
@@ -130,6 +131,7 @@ impl Pacer {
             reason = "its successor is unsafe; an owned descriptor stays open"
         )]
         let gate = AsyncFd::with_interest(gate, Interest::READABLE)?;
+
         let (alive, dropped) = oneshot::channel();
         let own = queue.clone();
         let own_env = env.clone();
@@ -140,6 +142,7 @@ impl Pacer {
                 () = own.run(&own_env, &gate) => {}
             }
         });
+
         Ok(Self {
             queue,
             _alive: Arc::new(alive),
@@ -316,6 +319,7 @@ impl PacerQueue {
         if slots.is_empty() {
             return 0;
         }
+
         let mut buffer = [MaybeUninit::<Event>::uninit(); EVENTS_MAX];
         let mut count = 0;
         loop {
@@ -325,6 +329,7 @@ impl PacerQueue {
                 .expect("the queue is open");
             let is_last = events.len() < EVENTS_MAX;
             count += events.len();
+
             for &Event { flags, data, .. } in &*events {
                 // The key may have been reused for another socket, which then makes one needless
                 // read.
@@ -345,6 +350,7 @@ impl PacerQueue {
                     reader.wake_by_ref();
                 }
             }
+
             if is_last {
                 return count;
             }

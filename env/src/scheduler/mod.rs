@@ -154,6 +154,7 @@ impl Scheduler {
             pool: pool.clone(),
             key: entry.key(),
         };
+
         let mut state = Some((future, registration));
         let polled = poll_fn(move |context| {
             worker::observe(&mut profile, || {
@@ -166,6 +167,7 @@ impl Scheduler {
                 Poll::Ready(())
             })
         });
+
         let schedule = move |runnable, info: ScheduleInfo| {
             worker::schedule(&pool, runnable, info.woken_while_running);
         };

@@ -105,12 +105,14 @@ impl Monitor {
         if !self.may_clear.load(SeqCst) {
             return;
         }
+
         // The flag is reset first, so a poll that the search misses arms the monitor again.
         self.is_armed.store(false, SeqCst);
         if pool.workers.read().iter().any(|worker| worker.has_task()) {
             self.is_armed.store(true, SeqCst);
             return;
         }
+
         self.may_clear.store(false, SeqCst);
         let now = pool.now();
         if now >= schedule.clears_until {

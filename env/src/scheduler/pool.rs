@@ -146,6 +146,7 @@ impl Pool {
         #[expect(clippy::disallowed_methods, reason = "the deadline of a condvar")]
         let deadline = Instant::now() + timeout;
         let began = self.now();
+
         let mut state = self.state.lock();
         state.is_closed = true;
         for sleeper in std::mem::take(&mut state.sleepers) {
@@ -154,6 +155,7 @@ impl Pool {
         }
         wake_poller(state);
         self.monitor.stop();
+
         let mut state = self.state.lock();
         let is_running = |state: &mut PoolState| state.threads > 0;
         let waited = (self.worker_ended).wait_while_until(&mut state, is_running, deadline);
@@ -161,6 +163,7 @@ impl Pool {
         if waited.timed_out() {
             return;
         }
+
         let driver = state.driver.take();
         drop(state);
         self.drop_tasks();

@@ -57,6 +57,7 @@ impl Limiter {
         else {
             return Some(0);
         };
+
         let mut hasher = TextHasher(DefaultHasher::new());
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
             if *field == reason {
@@ -65,12 +66,14 @@ impl Limiter {
             }
         });
         let mut key = (event.metadata().callsite(), Some(hasher.0.finish()));
+
         let now = self.clock.now();
         let mut buckets = self.buckets.lock();
         if buckets.len() >= REASONS_MAX && !buckets.contains_key(&key) {
             key.1 = None;
         }
         let bucket = buckets.entry(key).or_default();
+
         let full_at = bucket.full_at.max(now) + INTERVAL;
         if full_at > now + INTERVAL * BURST {
             bucket.suppressed += 1;

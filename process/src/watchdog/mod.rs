@@ -67,6 +67,7 @@ pub fn start(watched: Workers, limits: Limits) -> io::Result<()> {
         let terminate = signal(SignalKind::terminate())?;
         (terminate, signal(SignalKind::interrupt())?)
     };
+
     let watch = async move {
         let mut watch = StallDetector::new(limits);
         let clock = RealClock::new();
@@ -89,6 +90,7 @@ pub fn start(watched: Workers, limits: Limits) -> io::Result<()> {
             }
         }
     };
+
     let thread = std::thread::Builder::new().name("watchdog".to_owned());
     thread.spawn(move || runtime.block_on(watch))?;
     Ok(())
@@ -135,6 +137,7 @@ impl StallDetector {
             };
             *before = *now;
         }
+
         let ages = self.workers.iter().map(|(_, age)| *age);
         let stalled = ages.filter(|age| *age >= self.limits.stall).count();
         if stalled > self.stalled {
@@ -149,6 +152,7 @@ impl StallDetector {
             tracing::warn!("the async runtime is running again");
         }
         self.stalled = stalled;
+
         let since_signal = self.since_signal.as_mut()?;
         *since_signal += TICK;
         if stalled > 0 {

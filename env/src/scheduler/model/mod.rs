@@ -117,10 +117,12 @@ fn stall(scheduler: &Scheduler, shards: usize, warns: bool) {
             .unwrap();
         (woken, release)
     };
+
     let shards = Vec::from_iter((0..shards).map(start_shard));
     for (woken, _) in &shards {
         woken.recv().unwrap();
     }
+
     serve_client(scheduler);
     for (_, release) in &shards {
         release.send(()).unwrap();
