@@ -57,8 +57,10 @@ enum ProbeError {
 
 impl Restart {
     pub(crate) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let count = std::env::var(COUNT_VARIABLE).ok();
-        let count = count.and_then(|text| text.parse().ok()).unwrap_or(0_u32);
+        let count = std::env::var(COUNT_VARIABLE)
+            .ok()
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(0_u32);
         let gauge = metric!(registry, IntGauge "mainstem_process_disk_restarts",
             "How often in a row the node has restarted itself after a disk failure."
         )?;

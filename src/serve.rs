@@ -193,7 +193,10 @@ pub(crate) async fn start(
 
     let segment_files = match config.configured_value_of("mainstem.open.files.max") {
         Some(_) => config.storage.open_files_max,
-        None => (config.storage.open_files_max).max(metrics::spare_segment_files()),
+        None => config
+            .storage
+            .open_files_max
+            .max(metrics::spare_segment_files()),
     };
     deps.open_files_max = metrics::open_files_max(segment_files);
     if let Some(files) = metrics::files_left(deps.open_files_max) {
@@ -209,8 +212,11 @@ pub(crate) async fn start(
     let tls = listeners.tls().to_vec();
     let admin = Arc::new(Admin::new(deps.registry.clone()));
     let handler = mainstem_admin_api::handler(&env, admin_config, admin.clone());
-    let admin_listening = listeners.serve_admin(&env, &config, handler).await;
-    let admin_listening = admin_listening.map_err(explain)?;
+    let admin_listening = listeners
+        .serve_admin(&env, &config, handler)
+        .await
+        .map_err(explain)?;
+
     let reported = admin.clone();
     deps.on_step = Box::new(move |step| {
         reported.starts(step);

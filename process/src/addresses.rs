@@ -63,16 +63,22 @@ impl Addresses {
     pub fn to_json(&self) -> Value {
         let clients = self.clients.as_ref();
         let kafka = clients.and_then(|clients| clients.kafka(KAFKA_LISTENER));
-        let named = clients.into_iter().flat_map(ClientAddresses::named);
-        let named = named.map(|one| {
-            let shown = json!({ "address": one.address, "advertised": one.advertised.to_string() });
-            (one.listener.clone(), shown)
-        });
-        let mqtt_named = clients.into_iter().flat_map(|clients| &clients.mqtt_named);
-        let mqtt_named = mqtt_named.map(|one| {
-            let shown = json!({ "address": one.address, "transport": one.transport });
-            (one.listener.clone(), shown)
-        });
+        let named = clients
+            .into_iter()
+            .flat_map(ClientAddresses::named)
+            .map(|one| {
+                let shown =
+                    json!({ "address": one.address, "advertised": one.advertised.to_string() });
+                (one.listener.clone(), shown)
+            });
+        let mqtt_named = clients
+            .into_iter()
+            .flat_map(|clients| &clients.mqtt_named)
+            .map(|one| {
+                let shown = json!({ "address": one.address, "transport": one.transport });
+                (one.listener.clone(), shown)
+            });
+
         json!({
             "kafka": kafka.map(|kafka| kafka.address),
             "kafka_advertised": kafka.map(|kafka| kafka.advertised.to_string()),

@@ -19,8 +19,9 @@ fn client_rows(config: &Config, clients: &ClientAddresses) -> Vec<(String, Strin
         )
     };
 
-    let first = clients.kafka(KAFKA_LISTENER).into_iter();
-    let mut rows: Vec<_> = first
+    let mut rows: Vec<_> = clients
+        .kafka(KAFKA_LISTENER)
+        .into_iter()
         .map(|kafka| ("Kafka".to_owned(), row(kafka)))
         .collect();
     rows.extend(

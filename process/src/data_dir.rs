@@ -30,8 +30,10 @@ pub fn lock(env: &Env, dir: &Path) -> Result<Box<dyn DirLock>, DataDirError> {
         return Err(DataDirError::OfKafka { dir });
     }
 
-    let locked = env.fs.create_dir_all(dir);
-    let locked = locked.and_then(|()| env.fs.lock(&dir.join(LOCK_FILE)));
+    let locked = env
+        .fs
+        .create_dir_all(dir)
+        .and_then(|()| env.fs.lock(&dir.join(LOCK_FILE)));
     locked.map_err(|source| {
         let dir = dir.display().to_string();
         if source.kind() == std::io::ErrorKind::WouldBlock {

@@ -25,9 +25,14 @@ pub fn path() -> impl TypedValueParser<Value = PathBuf> {
 }
 
 fn with_home(path: PathBuf) -> PathBuf {
-    let home = variable(HOME).filter(|_| !path.exists());
-    let expanded = home.and_then(|home| expand_home(&path, Path::new(&home)));
-    expanded.unwrap_or(path)
+    if let Some(home) = variable(HOME)
+        && !path.exists()
+        && let Some(expanded) = expand_home(&path, Path::new(&home))
+    {
+        return expanded;
+    }
+
+    path
 }
 
 /// Returns an environment variable. An empty variable counts as unset.

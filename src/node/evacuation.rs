@@ -208,8 +208,10 @@ fn log_isolation(is_isolated: bool, reasons: &[String]) {
 fn set_closed(listeners: &[Listening], is_closed: bool) {
     for listening in listeners {
         listening.set_rejecting(is_closed);
-        for cohort in (0..COHORTS).filter(|_| is_closed) {
-            listening.drain_cohort(cohort);
+        if is_closed {
+            for cohort in 0..COHORTS {
+                listening.drain_cohort(cohort);
+            }
         }
     }
 }

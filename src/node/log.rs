@@ -51,8 +51,9 @@ pub(super) fn apply_metadata(log: &Log, config: &Config, metadata: &Metadata) {
         log.allow_checkpoint_updates();
     }
 
-    let dynamic = image.dynamic_config(BrokerId(config.node_id), "producer.id.expiration.ms");
-    let dynamic = dynamic.and_then(|text| text.parse().ok());
+    let dynamic = image
+        .dynamic_config(BrokerId(config.node_id), "producer.id.expiration.ms")
+        .and_then(|text| text.parse().ok());
     log.set_producer_expiry_ms(dynamic.unwrap_or(config.kafka.producer_id_expiration_ms));
 }
 

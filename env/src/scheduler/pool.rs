@@ -158,7 +158,9 @@ impl Pool {
 
         let mut state = self.state.lock();
         let is_running = |state: &mut PoolState| state.threads > 0;
-        let waited = (self.worker_ended).wait_while_until(&mut state, is_running, deadline);
+        let waited = self
+            .worker_ended
+            .wait_while_until(&mut state, is_running, deadline);
         // A blocked task may yet return and use a timer, which panics once the driver is shut down.
         if waited.timed_out() {
             return;

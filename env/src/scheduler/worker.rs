@@ -216,7 +216,11 @@ impl WorkerState {
 impl Worker {
     pub(super) fn busy_since(&self) -> Option<Duration> {
         let local = self.local.lock();
-        local.polling_since.filter(|_| !local.may_block)
+        if local.may_block {
+            return None;
+        }
+
+        local.polling_since
     }
 
     /// Returns whether the worker polls a task, or has one in its queue.

@@ -54,14 +54,16 @@ pub(super) fn object(
     suppressed: u64,
     shown: impl Fn(&str, &str) -> String,
 ) -> Json {
-    let fields = Fields::of(event, suppressed).0.into_iter();
-    let fields = fields.map(|(name, value)| {
-        let value = match value {
-            Value::Plain(plain) => plain,
-            Value::Text(text) | Value::Formatted(text) => Json::String(shown(name, &text)),
-        };
-        (name.to_owned(), value)
-    });
+    let fields = Fields::of(event, suppressed)
+        .0
+        .into_iter()
+        .map(|(name, value)| {
+            let value = match value {
+                Value::Plain(plain) => plain,
+                Value::Text(text) | Value::Formatted(text) => Json::String(shown(name, &text)),
+            };
+            (name.to_owned(), value)
+        });
     let level = event.metadata().level().as_str();
     let fields = Json::Object(fields.collect());
     json!({ "timestamp": timestamp(), "level": level, "fields": fields })

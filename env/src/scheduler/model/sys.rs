@@ -263,7 +263,7 @@ impl Parker {
     /// Waits for events or a wake-up, and delivers the events. Returns whether the future is woken.
     fn turn(&self) -> bool {
         let mut state = self.state.lock();
-        (self.changed).wait_while(&mut state, |ready| {
+        self.changed.wait_while(&mut state, |ready| {
             !ready.is_woken && ready.events.is_empty()
         });
         let ready = std::mem::take(&mut *state);
