@@ -97,6 +97,7 @@ impl Timekeeper {
         let steps_total = metric!(registry, IntCounter "mainstem_clock_steps_total",
             "Steps of the cluster's time, by more than 2 seconds, that this node has taken."
         )?;
+
         let mut keeping = TimekeeperTask {
             host: self.host.clone(),
             clock: self.clock.clone(),
@@ -108,9 +109,11 @@ impl Timekeeper {
             skew_seconds,
             steps_total,
         };
+
         let others = keeping.settle().await;
         keeping.follow_hosts(&others).await;
         keeping.distrust_long_jump(&others, confirmation_wait);
+
         let running = self.host.start("clock", keeping.run(self.stop.clone()));
         *self.stopped.lock() = Some(running);
         Ok(self.clock.clone())
@@ -309,6 +312,7 @@ impl TimekeeperTask {
         let Some(target_ms) = agreement::of_hosts(self.clock.host_origin_ms(), others) else {
             return;
         };
+
         let origin_ms = self.clock.origin_ms();
         let can_record = self.metadata.image().feature_level >= FeatureLevel::V4;
         if agree(origin_ms, target_ms)
@@ -317,6 +321,7 @@ impl TimekeeperTask {
             self.clock.join(target_ms, self.steps_taken);
             return;
         }
+
         let monotonic_ms = self.clock.monotonic_ms();
         let step = ClockStep {
             from_ms: origin_ms.saturating_add(monotonic_ms),
@@ -329,6 +334,7 @@ impl TimekeeperTask {
             self.take_recorded_steps();
             return;
         }
+
         if self.unrecorded.len() == CLOCK_STEPS_MAX {
             self.unrecorded.remove(0);
         }

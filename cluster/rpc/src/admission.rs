@@ -95,6 +95,7 @@ impl Admissions {
         if inner.count >= CONNECTIONS_MAX {
             return Err(HandshakeError::TooMany);
         }
+
         let node = inner.nodes.entry(identity.node).or_insert_with(|| Node {
             directory_id: identity.directory_id,
             connections: BTreeMap::new(),
@@ -104,6 +105,7 @@ impl Admissions {
                 node: identity.node,
             });
         }
+
         let accepted = || {
             let entries = node.connections.values();
             entries.filter(|entry| entry.side == Side::Accepted && !entry.closing.is_cancelled())
@@ -114,6 +116,7 @@ impl Admissions {
         {
             oldest.closing.cancel();
         }
+
         let closing = CancellationToken::new();
         let entry = Entry {
             cluster_id: identity.cluster_id.clone(),
@@ -122,6 +125,7 @@ impl Admissions {
         };
         node.connections.insert(id, entry);
         inner.count += 1;
+
         Ok(Admission {
             admissions: Arc::clone(self),
             node: identity.node,

@@ -221,6 +221,7 @@ impl Header {
             rest @ ..,
         ] = *bytes;
         let [c0, c1, c2, c3, p0, p1, p2, p3, h0, h1, h2, h3] = rest;
+
         let crc = crc32c::crc32c(&bytes[..CHECKED_HEADER_BYTES]);
         if crc != u32::from_le_bytes([h0, h1, h2, h3]) {
             return Err(FrameError::HeaderChecksum);
@@ -228,6 +229,7 @@ impl Header {
         if found != version {
             return Err(FrameError::Version(found));
         }
+
         let kind = Kind::from_u8(kind).ok_or(FrameError::Kind(kind))?;
         let payload_bytes = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
         if !kind.bytes().contains(&payload_bytes) {
@@ -236,6 +238,7 @@ impl Header {
                 bytes: payload_bytes,
             });
         }
+
         let covered_bytes = u32::from_le_bytes([c0, c1, c2, c3]) as usize;
         let may_cover = match kind {
             Kind::Data => covered_bytes <= payload_bytes,
@@ -247,10 +250,12 @@ impl Header {
                 bytes: covered_bytes,
             });
         }
+
         let service = Service(u16::from_le_bytes([s0, s1]));
         if service.0 != 0 && !matches!(kind, Kind::Call | Kind::Open) {
             return Err(FrameError::Service(kind));
         }
+
         Ok(Self {
             version: found,
             kind,

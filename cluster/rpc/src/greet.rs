@@ -91,6 +91,7 @@ pub(crate) async fn accepted(
         local.channel_binding = Some(binding);
         prefix = read_prefix(&mut *stream).await?;
     }
+
     match accept(shared, &mut *stream, local, prefix, id).await {
         Ok((remote, admission)) => Ok((remote, admission, stream)),
         Err(HandshakeError::Ended) => Err(HandshakeError::Ended),

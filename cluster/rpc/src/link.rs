@@ -215,6 +215,7 @@ async fn dial_with(
     let connecting = connect(shared, address);
     let connected = shared.env.timeout(CONNECT_TIMEOUT, connecting).await;
     let (stream, address) = connected.unwrap_or(Err(Unreachable::TimedOut))?;
+
     let greeting = greet::dialled(shared, stream, tls, lane, expected);
     let greeted = shared.env.timeout(HANDSHAKE_TIMEOUT, greeting).await;
     let greeted = greeted.unwrap_or(Err(HandshakeError::TimedOut));

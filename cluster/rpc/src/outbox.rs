@@ -113,6 +113,7 @@ impl Outbox {
         if queue.is_closed {
             return;
         }
+
         match frame.header.kind {
             Kind::Ping => {
                 queue
@@ -130,6 +131,7 @@ impl Outbox {
             Kind::Credit => queue.urgent.push_back(frame),
             _ => queue.ordered.push_back(frame),
         }
+
         drop(queue);
         self.ready.notify_one();
     }

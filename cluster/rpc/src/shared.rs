@@ -158,6 +158,7 @@ impl PeersState {
         if self.stop.is_cancelled() {
             connection.close();
         }
+
         let server = Arc::clone(&self.server);
         let running = (connection.heard_at(), Arc::downgrade(&connection));
         self.running.lock().insert(id, running);
@@ -165,6 +166,7 @@ impl PeersState {
         self.running.lock().remove(&id);
         // The slot is freed before any link redials.
         drop(admission);
+
         self.metrics.closed(ended.name());
         let peer = &connection.identity;
         match &ended {
@@ -187,6 +189,7 @@ impl PeersState {
                 );
             }
         }
+
         self.changes.send_modify(|count| *count += 1);
     }
 

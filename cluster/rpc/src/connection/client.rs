@@ -60,10 +60,12 @@ impl Connection {
         let room = self.outbox.reserve(frame.payload.len()).await;
         let room = room.ok_or_else(over)?;
         let (answer, answered) = oneshot::channel();
+
         let mut table = self.table.lock();
         if table.is_over {
             return Err(over());
         }
+
         let id = table.next_id;
         table.next_id += 1;
         let request = PendingRequest {
@@ -73,6 +75,7 @@ impl Connection {
         };
         table.unanswered.insert(id, request);
         enter(&mut table, id);
+
         attempt.id.get_or_init(|| id);
         frame.header.id = id;
         self.outbox.push(frame, room);

@@ -221,6 +221,7 @@ impl Connection {
             abort: CancellationToken::new(),
             metrics: made.metrics,
         };
+
         this.heard();
         Arc::new(this)
     }
@@ -246,6 +247,7 @@ impl Connection {
         let (read, write) = tokio::io::split(stream);
         let writing = writer::run(Arc::clone(&self), FrameWriter { write, files });
         let mut written = self.env.start("peer-writer", writing);
+
         let ended = tokio::select! {
             biased;
             () = self.closing.cancelled() => Ended::Here,
@@ -258,6 +260,7 @@ impl Connection {
             () = self.keep_alive() => Ended::Silent,
         };
         drop(running);
+
         let farewell = match &ended {
             Ended::Here => Some(Rejection {
                 code: 0,
@@ -279,6 +282,7 @@ impl Connection {
             // A peer that does not read in time misses the Close frame.
             let _ = self.env.timeout(CLOSE_GRACE, &mut written).await;
         }
+
         self.outbox.close();
         self.abort.cancel();
         self.outbox.discard();

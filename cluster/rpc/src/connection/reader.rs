@@ -136,6 +136,7 @@ impl FrameReader<'_> {
             self.is_long = true;
             return;
         }
+
         let room = if missing > READ_BYTES {
             ANNOUNCED_BYTES_MAX
         } else {
@@ -148,6 +149,7 @@ impl FrameReader<'_> {
             Some(at) => self.spares.remove(at),
             None => BytesMut::with_capacity(held + room),
         };
+
         next.extend_from_slice(&self.buffer);
         let mut used = std::mem::replace(&mut self.buffer, next);
         used.clear();
@@ -221,6 +223,7 @@ impl Connection {
         if !matches!(header.kind, Kind::Call | Kind::Open) {
             return self.take_common(header, payload);
         }
+
         {
             let mut table = self.table.lock();
             if header.id < table.next_id || header.id == u64::MAX {
@@ -228,11 +231,13 @@ impl Connection {
             }
             table.next_id = header.id + 1;
         }
+
         let failure = match header.kind {
             Kind::Call => self.serve_call(server, header, payload),
             _ => self.serve_stream(server, header, payload).await,
         };
         let Err(failure) = failure else { return Ok(()) };
+
         match failure {
             Failure::NoService => self.metrics.failed.inc(),
             Failure::Busy => self.metrics.busy.inc(),
@@ -265,6 +270,7 @@ impl Connection {
                 )));
             }
         }
+
         let Some(stream) = self.stream(id) else {
             // The final control frames of the two sides may cross. Data never does, because data
             // ends before the stream is removed.
@@ -275,6 +281,7 @@ impl Connection {
                 Err(violation("frame for a stream that is not open"))
             };
         };
+
         let result = match header.kind {
             Kind::Data => stream.received(payload),
             Kind::Credit => stream.credited(decode_credit(&payload)?),

@@ -193,12 +193,14 @@ impl Connection {
         let serving = self
             .begin_serving(server, header.service, body.len(), is_essential)
             .ok_or(Failure::Busy)?;
+
         // A small body is copied, so that a slow handler does not keep a whole read buffer alive.
         let body = if body.len() <= SMALL_BODY_BYTES_MAX {
             Bytes::copy_from_slice(&body)
         } else {
             body
         };
+
         let connection = Arc::clone(self);
         let id = header.id;
         server.spawn("peer-call", async move {
@@ -209,6 +211,7 @@ impl Connection {
             let answer = handler
                 .call_with_linger(&connection.identity, body, &mut linger)
                 .await;
+
             let answer = answer.and_then(bounded);
             let (kind, payload) = match answer {
                 Ok(body) => (Kind::Answer, body),
@@ -218,12 +221,14 @@ impl Connection {
                 Kind::Answer => connection.metrics.answered.inc(),
                 _ => connection.metrics.refused.inc(),
             }
+
             let mut frame = connection.outbox.frame(kind, id, payload);
             frame.lingers_until = (!linger.is_zero()).then(|| connection.env.now() + linger);
             if let Some(room) = connection.outbox.reserve(frame.payload.len()).await {
                 connection.outbox.push(frame, room);
             }
         });
+
         Ok(())
     }
 
@@ -238,6 +243,7 @@ impl Connection {
         let Some(room) = self.outbox.reserve_reply(STREAM_CONTROL_BYTES).await else {
             return Ok(());
         };
+
         let stream = {
             let mut table = self.table.lock();
             if table.is_over || table.streams.len() >= STREAMS_PER_CONNECTION_MAX {
@@ -247,9 +253,11 @@ impl Connection {
             table.streams.insert(header.id, shared);
             stream
         };
+
         let opened = self.outbox.frame(Kind::Opened, header.id, Bytes::new());
         self.outbox.push(opened, room);
         self.metrics.answered.inc();
+
         let connection = Arc::clone(self);
         server.spawn("peer-stream", async move {
             handler.stream(&connection.identity, hello, stream).await;

@@ -67,6 +67,7 @@ impl FrameWriter {
         let Self { write, files } = self;
         let mut batch = Batch::default();
         batch.copied.reserve(frames.len() * HEADER_BYTES * 2);
+
         let mut corked = None;
         for frame in frames {
             batch.copied.extend_from_slice(&frame.header.encode());
@@ -83,6 +84,7 @@ impl FrameWriter {
                 send_stored(write, files, part, stored.clone(), metrics).await?;
             }
         }
+
         write.write_all_buf(batch.closed()).await?;
         if let Some(files) = corked {
             files.set_corked(false);

@@ -135,6 +135,7 @@ impl Message {
                 encode_text(&reject.cluster_id, &mut body);
             }
         }
+
         let rest = u16::try_from(body.len() + 4).expect("all fields are bounded");
         let mut out = Vec::with_capacity(PREFIX_BYTES + usize::from(rest));
         out.extend_from_slice(&MAGIC);
@@ -156,12 +157,14 @@ impl Message {
         if rest_bytes(prefix)? != bytes.len() - PREFIX_BYTES {
             return Err(HandshakeError::Malformed("length mismatch"));
         }
+
         let (covered, crc) = bytes
             .split_last_chunk::<4>()
             .ok_or(HandshakeError::Malformed("truncated"))?;
         if crc32c::crc32c(covered) != u32::from_le_bytes(*crc) {
             return Err(HandshakeError::Malformed("checksum mismatch"));
         }
+
         let mut fields = Fields(&covered[PREFIX_BYTES..]);
         Self::decode_body(&mut fields)
             .filter(|_| fields.0.is_empty())

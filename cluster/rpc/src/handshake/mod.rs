@@ -224,12 +224,14 @@ impl Dialler {
             Message::Reject(reject) => return Err(self.refused(&reject)),
             _ => return Err(HandshakeError::Malformed("unexpected message type")),
         };
+
         let empty = Message::Accept {
             identity: identity.clone(),
             mac: [0; NONCE_BYTES],
         };
         self.local
             .verify(LISTENER, &self.transcript, &empty, &mac)?;
+
         self.local.check_peer(&identity)?;
         if let Some(expected) = self.expected.filter(|node| *node != identity.node) {
             return Err(HandshakeError::WrongNode {
@@ -237,6 +239,7 @@ impl Dialler {
                 found: identity.node,
             });
         }
+
         Ok(Remote {
             identity,
             version: self.version,
@@ -317,6 +320,7 @@ impl Listener {
         else {
             return Err(HandshakeError::Malformed("unexpected message type"));
         };
+
         let empty = Message::Proof {
             identity: identity.clone(),
             expected,
@@ -324,11 +328,13 @@ impl Listener {
         };
         self.local.verify(DIALLER, &self.transcript, &empty, &mac)?;
         self.transcript.extend_from_slice(bytes);
+
         self.local.check_peer(&identity)?;
         let found = self.local.identity.node;
         if let Some(expected) = expected.filter(|node| *node != found) {
             return Err(HandshakeError::WrongNode { expected, found });
         }
+
         Ok(Remote {
             identity,
             version: self.version,
