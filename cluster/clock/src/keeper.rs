@@ -390,8 +390,11 @@ impl TimekeeperTask {
 
     /// Sets the clock, with the steps of `image`.
     fn step_to(&self, origin_ms: i64, image: &Image) {
-        let recorded = image.clock.steps.iter();
-        let recorded = recorded.map(|&(from_ms, to_ms)| ClockStep { from_ms, to_ms });
+        let recorded = image
+            .clock
+            .steps
+            .iter()
+            .map(|&(from_ms, to_ms)| ClockStep { from_ms, to_ms });
         let steps: Vec<_> = self.unrecorded.iter().copied().chain(recorded).collect();
         let is_truncated = steps.len() >= CLOCK_STEPS_MAX;
         self.clock.step(

@@ -107,8 +107,9 @@ impl Admissions {
         }
 
         let accepted = || {
-            let entries = node.connections.values();
-            entries.filter(|entry| entry.side == Side::Accepted && !entry.closing.is_cancelled())
+            node.connections
+                .values()
+                .filter(|entry| entry.side == Side::Accepted && !entry.closing.is_cancelled())
         };
         if side == Side::Accepted
             && accepted().count() >= ACCEPTED_PER_NODE_MAX

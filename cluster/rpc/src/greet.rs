@@ -85,7 +85,9 @@ pub(crate) async fn accepted(
 ) -> Result<Greeted, HandshakeError> {
     let mut local = shared.local();
     let mut prefix = read_prefix(&mut *stream).await?;
-    if let Some(tls) = shared.tls.as_ref().filter(|_| begins_tls(&prefix)) {
+    if let Some(tls) = shared.tls.as_ref()
+        && begins_tls(&prefix)
+    {
         let (encrypted, binding) = Box::pin(tls.accept(stream, prefix)).await?;
         stream = encrypted;
         local.channel_binding = Some(binding);

@@ -217,9 +217,13 @@ async fn dial_with(
     let (stream, address) = connected.unwrap_or(Err(Unreachable::TimedOut))?;
 
     let greeting = greet::dialled(shared, stream, tls, lane, expected);
-    let greeted = shared.env.timeout(HANDSHAKE_TIMEOUT, greeting).await;
-    let greeted = greeted.unwrap_or(Err(HandshakeError::TimedOut));
-    let (remote, admission, stream) = greeted.map_err(Unreachable::Handshake)?;
+    let (remote, admission, stream) = shared
+        .env
+        .timeout(HANDSHAKE_TIMEOUT, greeting)
+        .await
+        .unwrap_or(Err(HandshakeError::TimedOut))
+        .map_err(Unreachable::Handshake)?;
+
     let made = shared.admitted(remote, admission, address, Side::Dialled);
     Ok((made, stream))
 }
@@ -228,8 +232,13 @@ async fn connect(
     shared: &PeersState,
     address: &PeerAddress,
 ) -> Result<(Box<dyn Stream>, SocketAddr), Unreachable> {
-    let resolved = shared.env.net.resolve(address.as_str()).await;
-    let resolved = resolved.map_err(|error| Unreachable::Unresolved(error.to_string()))?;
+    let resolved = shared
+        .env
+        .net
+        .resolve(address.as_str())
+        .await
+        .map_err(|error| Unreachable::Unresolved(error.to_string()))?;
+
     let mut why = Unreachable::Unresolved("no addresses found".to_owned());
     for address in resolved.into_iter().take(ADDRESSES_MAX) {
         if shared.options.secret.is_none() && !address.ip().is_loopback() {

@@ -356,8 +356,10 @@ impl Peers {
         let connection = dialled.unwrap_or(Err(CallError::Unreachable(Unreachable::TimedOut)))?;
 
         let left = deadline.saturating_sub(env.now());
-        let place = env.timeout(left, connection.free_place()).await;
-        let place = place.unwrap_or(Err(CallError::Busy))?;
+        let place = env
+            .timeout(left, connection.free_place())
+            .await
+            .unwrap_or(Err(CallError::Busy))?;
         Ok((connection, place, left))
     }
 

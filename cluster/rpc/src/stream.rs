@@ -206,7 +206,11 @@ impl StreamReceiver {
     /// The reason why [`Self::recv`] returned `None`, or `None` until then.
     pub fn end(&self) -> Option<StreamEnd> {
         let state = self.shared.state.lock();
-        state.in_end.clone().filter(|_| state.inbox.is_empty())
+        if !state.inbox.is_empty() {
+            return None;
+        }
+
+        state.in_end.clone()
     }
 }
 

@@ -57,8 +57,11 @@ impl Connection {
         enter: impl FnOnce(&mut super::Table, u64),
     ) -> Result<Waiting, CallError> {
         attempt.connection.get_or_init(|| Arc::clone(self));
-        let room = self.outbox.reserve(frame.payload.len()).await;
-        let room = room.ok_or_else(over)?;
+        let room = self
+            .outbox
+            .reserve(frame.payload.len())
+            .await
+            .ok_or_else(over)?;
         let (answer, answered) = oneshot::channel();
 
         let mut table = self.table.lock();

@@ -142,9 +142,11 @@ impl FrameReader<'_> {
         } else {
             READ_BYTES
         };
-        let spares = self.spares.iter_mut();
         // The latest buffer is the most likely to be in the processor's cache.
-        let free = { spares }.rposition(|spare| spare.try_reclaim(bytes));
+        let free = self
+            .spares
+            .iter_mut()
+            .rposition(|spare| spare.try_reclaim(bytes));
         let mut next = match free {
             Some(at) => self.spares.remove(at),
             None => BytesMut::with_capacity(held + room),

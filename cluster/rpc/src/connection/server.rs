@@ -94,9 +94,10 @@ impl Server {
     /// Returns the handler of `service` for a connection of `lane`.
     fn handler(&self, service: Service, lane: Lane) -> Result<Arc<dyn Handler>, Failure> {
         let handlers = self.handlers.lock();
-        let handler = handlers.get(&service).filter(|_| service.lane() == lane);
-        let HandlerBox(handler) = handler.ok_or(Failure::NoService)?;
-        Ok(Arc::clone(handler))
+        match handlers.get(&service) {
+            Some(HandlerBox(handler)) if service.lane() == lane => Ok(Arc::clone(handler)),
+            _ => Err(Failure::NoService),
+        }
     }
 
     /// Charges a call's body to the node's budget. Returns `None` if the call must be refused. No call

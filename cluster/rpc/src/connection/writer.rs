@@ -72,16 +72,18 @@ impl FrameWriter {
         for frame in frames {
             batch.copied.extend_from_slice(&frame.header.encode());
             for (part, stored) in frame.payload.parts() {
-                let stored = stored.filter(|_| part.len() >= FileSender::WORTH_BYTES);
-                let Some((files, stored)) = files.as_ref().zip(stored) else {
+                if part.len() >= FileSender::WORTH_BYTES
+                    && let Some(stored) = stored
+                    && let Some(files) = files.as_ref()
+                {
+                    if corked.replace(files).is_none() {
+                        files.set_corked(true);
+                    }
+                    write.write_all_buf(batch.closed()).await?;
+                    send_stored(write, files, part, stored.clone(), metrics).await?;
+                } else {
                     batch.add(part);
-                    continue;
-                };
-                if corked.replace(files).is_none() {
-                    files.set_corked(true);
                 }
-                write.write_all_buf(batch.closed()).await?;
-                send_stored(write, files, part, stored.clone(), metrics).await?;
             }
         }
 

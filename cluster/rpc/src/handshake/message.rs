@@ -166,9 +166,10 @@ impl Message {
         }
 
         let mut fields = Fields(&covered[PREFIX_BYTES..]);
-        Self::decode_body(&mut fields)
-            .filter(|_| fields.0.is_empty())
-            .ok_or(HandshakeError::Malformed("invalid fields"))
+        match Self::decode_body(&mut fields) {
+            Some(message) if fields.0.is_empty() => Ok(message),
+            _ => Err(HandshakeError::Malformed("invalid fields")),
+        }
     }
 
     fn decode_body(fields: &mut Fields<'_>) -> Option<Self> {
