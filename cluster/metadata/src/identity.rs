@@ -127,6 +127,7 @@ impl Identity {
         };
         let checked = env.blocking("identity", check).await;
         checked.unwrap_or(Err(MetadataError::ShuttingDown))?;
+
         Ok(Self {
             cluster_id: String::new(),
             node_id,
@@ -178,6 +179,7 @@ fn load_or_create(env: &Env, dir: &Path, node_id: u64) -> Result<Identity, Metad
     if env.fs.exists(&path).map_err(|error| failed(&path, error))? {
         return load(env, &path, Some(node_id));
     }
+
     let metadata = dir.join(STORE_DIR);
     if env
         .fs
@@ -189,6 +191,7 @@ fn load_or_create(env: &Env, dir: &Path, node_id: u64) -> Result<Identity, Metad
             store: metadata,
         });
     }
+
     env.fs
         .create_dir_all(dir)
         .map_err(|error| failed(dir, error))?;
@@ -197,6 +200,7 @@ fn load_or_create(env: &Env, dir: &Path, node_id: u64) -> Result<Identity, Metad
             .sync_dir(parent)
             .map_err(|error| failed(parent, error))?;
     }
+
     let identity = Identity {
         cluster_id: String::new(),
         node_id,
@@ -213,6 +217,7 @@ fn load(env: &Env, path: &Path, node_id: Option<u64>) -> Result<Identity, Metada
         damage,
     };
     let json = |error| damaged(IdentityDamage::Json(error));
+
     let bytes = env
         .fs
         .read(path, IDENTITY_BYTES_MAX)
@@ -228,6 +233,7 @@ fn load(env: &Env, path: &Path, node_id: Option<u64>) -> Result<Identity, Metada
             known: IDENTITY_FORMAT,
         });
     }
+
     let document: Document<Body> = serde_json::from_slice(&bytes).map_err(json)?;
     let body = document.identity;
     let computed = checksum(&body).map_err(json)?;
@@ -237,6 +243,7 @@ fn load(env: &Env, path: &Path, node_id: Option<u64>) -> Result<Identity, Metada
             computed,
         }));
     }
+
     let cluster_id = if body.store_made {
         body.cluster_id
     } else {
@@ -252,6 +259,7 @@ fn load(env: &Env, path: &Path, node_id: Option<u64>) -> Result<Identity, Metada
             configured,
         });
     }
+
     Ok(Identity {
         cluster_id,
         node_id: body.node_id,

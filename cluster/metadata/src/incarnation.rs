@@ -219,12 +219,14 @@ impl IncarnationFile {
             let before = note.clone();
             let with_mount = file.boot_and_mount.clone().filter(|_| file.notes_mount);
             change(&mut note, &with_mount.or_else(|| file.boot_id.clone()));
+
             let written = write(&file.env, &file.path, &note);
             if written.is_err() && !note.doubtful {
                 *note = before;
             }
             written
         };
+
         let stored = self.env.blocking("incarnation file", store).await;
         stored.unwrap_or(Err(MetadataError::ShuttingDown))
     }

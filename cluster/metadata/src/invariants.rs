@@ -45,6 +45,7 @@ pub fn check_change(was: &SegmentRecord, now: &SegmentRecord) -> Result<(), Stri
             (was.state, now.state),
             (Active, Sealing | Sealed) | (Sealing, Sealed)
         );
+
     let of = |segment: &SegmentRecord| {
         let sets = (segment.isr.clone(), segment.elr.clone());
         (
@@ -55,6 +56,7 @@ pub fn check_change(was: &SegmentRecord, now: &SegmentRecord) -> Result<(), Stri
         )
     };
     let is_counted = of(was) == of(now) || was.version < now.version;
+
     if !is_step || !is_counted || was.version > now.version {
         return Err(format!(
             "I-SEAL-10: invalid segment state or version change: {was:?} became {now:?}"

@@ -117,6 +117,7 @@ impl Recovery {
         nodes.retain(|_, node| !node.gateway);
         let survivors: BTreeSet<BrokerId> = others.iter().copied().chain([self.node()]).collect();
         let is_member = |id: &BrokerId| nodes.keys().any(|node| broker(*node) == *id);
+
         if let Some(unknown) = survivors.iter().find(|id| !is_member(id)) {
             return Err(format!(
                 "node {unknown} is not a broker or controller of this cluster"
@@ -135,6 +136,7 @@ impl Recovery {
                 self.node
             ));
         }
+
         let lost = nodes.into_iter().map(|(id, node)| (broker(id), node.addr));
         let lost = lost.filter(|(id, _)| !survivors.contains(id)).collect();
         let image = self.image();
@@ -203,6 +205,7 @@ pub(crate) fn loss(
             (None, _) => {}
         }
     }
+
     let is_held = |open: &SegmentRecord| {
         open.isr
             .iter()
@@ -213,6 +216,7 @@ pub(crate) fn loss(
         .active()
         .filter(|open| !is_held(open))
         .map(|open| open.base);
+
     (!sealed.is_empty() || open_from.is_some()).then_some(Loss {
         partition,
         sealed,
@@ -224,6 +228,7 @@ fn commands(image: &Image, survivors: &BTreeSet<BrokerId>) -> Vec<Command> {
     // Producer ids may have been allocated in entries that this node lacks.
     let count = PRODUCER_IDS_MAX;
     let mut commands = vec![Command::AllocateProducerIds { count }];
+
     for (partition, ..) in image.partitions() {
         let orphans = image.orphans(partition, |id| !survivors.contains(&id));
         commands.extend(
@@ -234,6 +239,7 @@ fn commands(image: &Image, survivors: &BTreeSet<BrokerId>) -> Vec<Command> {
             }),
         );
     }
+
     let nodes = image.brokers.values();
     for node in nodes.filter(|node| !node.roles.gateway && !survivors.contains(&node.id)) {
         let member = Member::new(node.id, node.incarnation);
@@ -247,5 +253,6 @@ fn commands(image: &Image, survivors: &BTreeSet<BrokerId>) -> Vec<Command> {
             Command::UnregisterBroker { member }
         });
     }
+
     commands
 }

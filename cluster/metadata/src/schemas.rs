@@ -172,10 +172,12 @@ pub(crate) fn alter(image: &mut Image, change: &AlterSchema) -> Result<Applied, 
     if present.map(|schema| schema.revision) != change.expected {
         return Err(rejected("the topic's schema was changed concurrently"));
     }
+
     let Some(schema) = &change.schema else {
         image.schemas.remove(&change.topic);
         return Ok(Applied::ConfigsAltered);
     };
+
     let has_too_many_ids = |version: &SchemaVersion| version.former_ids.len() > FORMER_IDS_MAX;
     if !(1..=VERSIONS_MAX).contains(&schema.versions.len())
         || schema.versions.iter().any(has_too_many_ids)
@@ -186,6 +188,7 @@ pub(crate) fn alter(image: &mut Image, change: &AlterSchema) -> Result<Applied, 
     {
         return Err(rejected("the dead-letter topic does not exist"));
     }
+
     let others = image.schemas.iter().filter(|(id, _)| **id != change.topic);
     let other_bytes: usize = others.map(|(_, other)| other.size_bytes()).sum();
     if other_bytes + schema.size_bytes() > CLUSTER_BYTES_MAX {
@@ -193,6 +196,7 @@ pub(crate) fn alter(image: &mut Image, change: &AlterSchema) -> Result<Applied, 
             "the schemas of all topics would exceed {CLUSTER_BYTES_MAX} bytes"
         )));
     }
+
     image.schemas.insert(change.topic, schema.clone());
     Ok(Applied::ConfigsAltered)
 }

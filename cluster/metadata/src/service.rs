@@ -212,6 +212,7 @@ impl Metadata {
         let latest = FeatureLevel::LATEST;
         let feature_level_max = options.feature_level_max.unwrap_or(latest).min(latest);
         let published = Arc::new(PublishedImage::default());
+
         let transport = cluster
             .as_ref()
             .map(|cluster| Arc::clone(&cluster.transport));
@@ -219,6 +220,7 @@ impl Metadata {
         if !known.is_empty() {
             links.set_cluster_id(&known);
         }
+
         let options = RaftOptions {
             env: env.clone(),
             node: node_id,
@@ -232,6 +234,7 @@ impl Metadata {
             voters_wanted: cluster.as_ref().map_or(1, ClusterOptions::voters_wanted),
             feature_level_max,
         };
+
         let seeds = cluster.as_ref().map_or(0, |cluster| cluster.seeds.len());
         let hub = cluster.map(|cluster| {
             Hub::start(HubOptions {
@@ -244,6 +247,7 @@ impl Metadata {
                 feature_level_max,
             })
         });
+
         let begin = begin(&options, hub.as_deref(), seeds > 0).await?;
         let log = RaftLog::start(options, begin).await?;
         let metadata = Self {
@@ -251,6 +255,7 @@ impl Metadata {
             published,
             hub,
         };
+
         match metadata.settle(&env, &log, &links, seeds > 0).await {
             Ok(()) => {
                 let standing = metadata.image().cluster_id.clone();
@@ -278,6 +283,7 @@ impl Metadata {
             hub.serve_log(Arc::clone(log));
             env.spawn("metadata-members", care(Arc::clone(hub), Arc::clone(log)));
         }
+
         self.propose_until_applied(env, &Command::Barrier).await?;
         if self.image().cluster_id.is_empty() {
             let promised = links.cluster_id();
@@ -289,10 +295,12 @@ impl Metadata {
             self.propose_until_applied(env, &Command::SetClusterId { cluster_id })
                 .await?;
         }
+
         let standing = self.image().cluster_id.clone();
         if links.cluster_id().is_empty() {
             links.set_cluster_id(&standing);
         }
+
         if let Some(hub) = &self.hub
             && has_seeds
             && self.status().members.len() == 1
@@ -506,6 +514,7 @@ async fn begin(
     let (is_blank, promise) = stored
         .await
         .map_err(|error| MetadataError::Raft(error.to_string()))?;
+
     let Some(hub) = hub else {
         return match promise {
             Some(promise) if is_blank => Err(MetadataError::NoConnections {
@@ -515,12 +524,14 @@ async fn begin(
             _ => Ok(RaftBootstrap::Wait),
         };
     };
+
     let promise = match hub.load_promise().await? {
         _ if !is_blank => return Ok(RaftBootstrap::Wait),
         Some(promise) => promise,
         None if !has_seeds => return Ok(RaftBootstrap::Alone),
         None => hub.promised().await?,
     };
+
     if promise.founder() != Some(options.node) {
         return Ok(RaftBootstrap::Wait);
     }

@@ -132,6 +132,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
             known: SNAPSHOT_FORMAT,
         });
     }
+
     let mut form: Form = serde_json::from_slice(bytes).map_err(damaged)?;
     if format < COMPLETE_COPIES {
         let brokers = &form.brokers;
@@ -139,6 +140,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
             add_copies(Arc::make_mut(topic), brokers);
         }
     }
+
     let routes: imbl::OrdMap<_, _> = form.routes.into_iter().collect();
     Ok(Image {
         reverse_index: crate::image::ReverseIndex::of(&routes, &form.security),

@@ -47,6 +47,7 @@ fn change(image: &mut Image, change: &AssignmentChange) -> Result<(), ApplyError
             return Err(ApplyError::AssignmentChanged);
         }
     };
+
     let record = partition_mut(image, id)?;
     record.preferred_leader = replicas.first().copied();
     record.assignment = Some(Assignment { replicas, original });
@@ -92,6 +93,7 @@ fn check_assignment(
             return Err(ApplyError::NotBroker { node: broker.id });
         }
     }
+
     let topic = image.topic_by_id(id.topic);
     let topic = topic.ok_or(ApplyError::UnknownTopic)?;
     let need = usize::try_from(topic.min_insync(&image.broker_configs)).unwrap_or(1);
@@ -117,6 +119,7 @@ fn adopt_replication_factor(image: &mut Image, id: TopicId) {
             .ok()
             .filter(|_| is_settled)
     });
+
     if let Some(Some(factor)) = counts.next()
         && factor > 0
         && factor != topic.replication_factor

@@ -45,10 +45,12 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
         // fields.
         return Err(ApplyError::InvalidCount);
     };
+
     let before = image.brokers.get(id);
     if roles.gateway || image.gateway(*id).is_some() {
         return Err(ApplyError::RoleConflict { node: *id });
     }
+
     let current = before.map(|broker| broker.incarnation);
     if let Some(before) = before
         && is_repeated(before, command)
@@ -60,10 +62,12 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
     if current != *expected && Rule::REGISTER_ONCE_PER_START.holds() {
         return Err(ApplyError::StaleIncarnation { current });
     }
+
     if before.is_some_and(|broker| broker.removed && broker.directory_id == *directory_id) {
         return Err(ApplyError::Removed { node: *id });
     }
     check_addresses(*id, listeners, peer.as_deref())?;
+
     // Two nodes that run on copies of one data directory would both claim the same replicas.
     let owner = image
         .brokers
@@ -72,6 +76,7 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
     if let Some(owner) = owner.filter(|owner| owner.id != *id) {
         return Err(ApplyError::DirectoryTaken { owner: owner.id });
     }
+
     let proof = before.map_or(RestartProof::NONE, |before| {
         RestartProof::of(
             before,
@@ -80,6 +85,7 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
             *directory_life,
         )
     });
+
     let last = current.map_or(image.incarnation_floor, |current| current.0);
     let incarnation = Incarnation(last.saturating_add(1));
     let broker = Broker {
@@ -109,6 +115,7 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
         sideline: None,
     };
     image.brokers.insert(*id, broker);
+
     let now = Member::new(*id, incarnation);
     let may_be_short = directory_life.is_some() && image.feature_level >= FeatureLevel::V3;
     for_each_segment(image, |segment| {
@@ -121,6 +128,7 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
         }
         Some(after)
     });
+
     Ok(Applied::Registered { incarnation })
 }
 
@@ -246,10 +254,12 @@ fn restarted_open(
     let covered = proof.covers(segment.flush);
     let keeps =
         |rule: Rule| (covered && Rule::INTACT_KEEPS_ENTRIES.holds()) || (!covered && !rule.holds());
+
     let was_isr = moved(&mut after.isr, now, keeps(Rule::UNCLEAN_LEAVES_ISR));
     let was_elr = moved(&mut after.elr, now, keeps(Rule::UNCLEAN_LEAVES_ELR));
     let has_left = (was_isr.is_some() && !keeps(Rule::UNCLEAN_LEAVES_ISR))
         || (was_elr.is_some() && !keeps(Rule::UNCLEAN_LEAVES_ELR));
+
     // The lost set records the incarnation whose data is gone. A later recovery asks the broker's
     // current incarnation.
     if let Some(gone) = was_isr.or(was_elr).filter(|_| has_left)
@@ -258,6 +268,7 @@ fn restarted_open(
     {
         after.lost.push(gone);
     }
+
     if segment.leader == now.broker && segment.state == SegmentState::Active {
         if Rule::LEADER_RESTART_SEALS.holds() {
             after.state = SegmentState::Sealing;
@@ -265,6 +276,7 @@ fn restarted_open(
             after.leader_incarnation = now.incarnation;
         }
     }
+
     if after == *segment {
         return None;
     }
@@ -394,6 +406,7 @@ pub(super) fn declare_lost(
         broker.listeners.clear();
         broker.peer = None;
     };
+
     let known = image.brokers.get(&member.broker);
     if forget && known.is_some_and(|broker| broker.lost && broker.incarnation == member.incarnation)
     {
@@ -402,6 +415,7 @@ pub(super) fn declare_lost(
         let incarnation = member.incarnation;
         return Ok(Applied::DeclaredLost { incarnation });
     }
+
     let broker = check_incarnation(image, member)?;
     if broker.roles.gateway {
         return Err(ApplyError::RoleConflict { node: broker.id });
@@ -409,6 +423,7 @@ pub(super) fn declare_lost(
     if !broker.fenced && Rule::LOST_ONLY_IF_FENCED.holds() {
         return Err(ApplyError::Alive { broker: broker.id });
     }
+
     let incarnation = Incarnation(member.incarnation.0.saturating_add(1));
     set_broker(image, member.broker, |broker| {
         broker.incarnation = incarnation;
@@ -418,6 +433,7 @@ pub(super) fn declare_lost(
             forgotten(broker);
         }
     });
+
     let remembers = image.feature_level >= FeatureLevel::V3;
     for_each_segment(image, |segment| {
         let broker = member.broker;
@@ -430,6 +446,7 @@ pub(super) fn declare_lost(
         }
         Some(after)
     });
+
     Ok(Applied::DeclaredLost { incarnation })
 }
 
@@ -476,11 +493,13 @@ pub(crate) fn void_eligibility(image: &mut Image) {
             }
         })
     });
+
     // Clients ignore a leader whose epoch is below an epoch that the lost nodes advertised.
     let highest = image.partitions().map(|(.., record)| record.epoch()).max();
     if let Some(highest) = highest.filter(|_| image.feature_level >= crate::FeatureLevel::V2) {
         image.epoch_floors.jump(highest);
     }
+
     if image.feature_level >= crate::FeatureLevel::V3 {
         let open = image
             .partitions()

@@ -100,12 +100,14 @@ pub(super) fn remove(image: &mut Image, copy: &RemoveCopy) -> Result<(), ApplyEr
     if index.is_none() && !(ends_late_adds && copy.corrupt && image.is_current(member)) {
         return Err(ApplyError::NotComplete { member });
     }
+
     let have = segment.complete.len().saturating_sub(1);
     let need = segment.min_insync_count();
     let is_needed = !copy.corrupt && !partition.is_tiered(segment);
     if is_needed && have < need && Rule::KEEP_ENOUGH_COPIES.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }
+
     let segment = sealed_mut(image, copy.partition, copy.segment)?;
     segment
         .complete

@@ -94,6 +94,7 @@ pub(super) fn remove(
     if broker.removed {
         return Ok(Applied::BrokerChanged);
     }
+
     if broker.incarnation != member.incarnation {
         let current = Some(broker.incarnation);
         return Err(ApplyError::StaleIncarnation { current });
@@ -109,6 +110,7 @@ pub(super) fn remove(
         check_not_last_copy(image, id)?;
         check_not_target(image, id)?;
     }
+
     set_broker(image, id, |broker| broker.fenced = true);
     declare_lost(image, member, true)?;
     set_broker(image, id, |broker| {
@@ -118,6 +120,7 @@ pub(super) fn remove(
         broker.attributes = Default::default();
     });
     image.per_broker_configs.remove(&id);
+
     let is_removed = |id| image.brokers.get(&id).is_some_and(|broker| broker.removed);
     let partitions = image.partitions();
     let orphans = partitions.filter_map(|(id, ..)| Some((id, image.orphans(id, is_removed)?)));
@@ -125,6 +128,7 @@ pub(super) fn remove(
         segments::delete(image, partition, &orphans, end)?;
     }
     mark_lost_segments(image);
+
     Ok(Applied::BrokerChanged)
 }
 

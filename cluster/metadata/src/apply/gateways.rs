@@ -39,6 +39,7 @@ pub(super) fn register(
 ) -> Result<Applied, ApplyError> {
     let id = gateway.id;
     check_addresses(id, &gateway.listeners, gateway.peer.as_deref())?;
+
     let incarnation = match (image.brokers.get(&id), resume) {
         (Some(known), _) if !known.roles.gateway => {
             return Err(ApplyError::RoleConflict { node: id });
@@ -57,6 +58,7 @@ pub(super) fn register(
             Incarnation(last.max(image.incarnation_floor).saturating_add(1))
         }
     };
+
     let entry = Broker {
         id,
         incarnation,

@@ -19,6 +19,7 @@ pub(super) fn alter(image: &mut Image, change: &AlterIsr) -> Result<u32, ApplyEr
     check_version(segment, change.version, Rule::ISR_CHANGE_AT_VERSION)?;
     check_state(segment, SegmentState::Active)?;
     check_distinct(&change.isr)?;
+
     let mut isr = Vec::with_capacity(change.isr.len());
     for member in &change.isr {
         if !segment.replicas.contains(&member.broker) {
@@ -32,10 +33,12 @@ pub(super) fn alter(image: &mut Image, change: &AlterIsr) -> Result<u32, ApplyEr
             Rule::ISR_MEMBERS_CURRENT,
         )?);
     }
+
     let leader = segment.leader_member();
     if !isr.contains(&leader) {
         return Err(ApplyError::LeaderNotInSync { leader });
     }
+
     let segment = open_mut(image, change.partition)?;
     // The leader has verified that each added member has reached the high watermark (R46). A
     // proposal of an unchanged ISR verifies all members.
@@ -46,6 +49,7 @@ pub(super) fn alter(image: &mut Image, change: &AlterIsr) -> Result<u32, ApplyEr
     segment
         .unverified
         .retain(|broker| !verified.contains(broker));
+
     set(segment, isr);
     Ok(segment.version)
 }

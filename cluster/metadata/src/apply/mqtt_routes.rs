@@ -31,6 +31,7 @@ pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, 
     {
         return Err(ApplyError::MqttRoutesChanged);
     }
+
     let begin = |offsets: &TopicOffsets| Boundary {
         version: image.version,
         offsets: offsets.clone(),
@@ -52,6 +53,7 @@ pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, 
                 routes.retain(|route| !is_spent(image, route));
                 check_room(&routes)?;
             }
+
             let place = place_of(image, &routes, *before);
             let route = MqttRoute {
                 pattern: pattern.clone(),
@@ -90,6 +92,7 @@ pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, 
             let Some(route) = routes.iter_mut().find(|route| is_open(route.last_change())) else {
                 return Ok(Applied::MqttRoutesAltered { version: *boundary });
             };
+
             let route = Arc::make_mut(route);
             let last = route.removed.as_mut().unwrap_or(&mut route.added);
             last.is_fenced = image.feature_level >= FeatureLevel::V3;
@@ -101,6 +104,7 @@ pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, 
             last.is_settled = true;
         }
     }
+
     image.mqtt_routes = Arc::new(image.mqtt_routes.changed_to(routes));
     let version = image.version;
     Ok(Applied::MqttRoutesAltered { version })
@@ -133,6 +137,7 @@ fn restore(
         routes.insert(place, Arc::new(route));
         return Ok(());
     };
+
     let route = routes
         .iter_mut()
         .find(|route| route.added.version == existing);
@@ -143,6 +148,7 @@ fn restore(
     if let (Some(removed), Some(restored)) = (&mut route.removed, &restored.removed) {
         removed.offsets.extend(restored.offsets.clone());
     }
+
     for boundary in route.removed.iter_mut().chain([&mut route.added]) {
         boundary.is_fenced = false;
     }

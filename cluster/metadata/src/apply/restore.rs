@@ -21,6 +21,7 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
     if image.tier.deleted_topics.contains(&id) {
         return Err(ApplyError::TopicIdTaken { id });
     }
+
     let configs = topic.configs.clone().into_iter().collect();
     let has_history = topic
         .partitions
@@ -31,6 +32,7 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
     if (has_history && !enables_tiering(&configs)) || is_internal {
         return Err(ApplyError::TieringDisabled);
     }
+
     let create = Command::CreateTopic {
         id,
         name: topic.name.clone(),
@@ -46,9 +48,11 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
         // No broker has this id, so a segment that names no replicas is rejected.
         leader: BrokerId(-1),
     };
+
     // The checks run on a cheap copy, so that the image is unchanged if a later check fails.
     let mut next = image.clone();
     topics::insert(&mut next, &create)?;
+
     let created = topic_mut(&mut next, id)?;
     let layers = topic.layers.as_ref();
     created.layers = layers.map(|layers| Arc::new(layers.fitted_to(&topic.configs)));
@@ -56,6 +60,7 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
     for (record, restored) in records.zip(&topic.partitions) {
         add_history(Arc::make_mut(record), restored, image.feature_level)?;
     }
+
     if topic.has_sparkplug_metrics {
         next.sparkplug_metrics.insert(id);
     }
@@ -64,6 +69,7 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
         // limit.
         let _ = decide_route(&mut next, level, RouteTarget::Overflow);
     }
+
     next.next_producer_id = next.next_producer_id.max(topic.first_producer_id);
     if has_history {
         next.tier.first_producer_id = next.tier.first_producer_id.max(topic.first_producer_id);
@@ -80,6 +86,7 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
             next.epoch_floors.raise(partition.epoch);
         }
     }
+
     *image = next;
     Ok(Applied::TopicCreated)
 }
@@ -111,6 +118,7 @@ fn add_history(
     active.epoch = active.epoch.max(restored.epoch);
     active.base = base;
     let active = active.clone();
+
     record.first_epoch = LeaderEpoch(0);
     record.log_start = restored.log_start;
     record.tier.clone_from(&restored.tier);
@@ -123,6 +131,7 @@ fn add_history(
     if let Some(tier) = restored.tier.as_ref().filter(|tier| tier.end < base) {
         record.record_hole(tier.end, &active);
     }
+
     let sealed = sealed_before(&active, restored).ok_or(ApplyError::InvalidRange)?;
     let segments = restored.sealed.iter();
     let gaps = segments.filter_map(|segment| Some(segment.base..segment.gap_end?));
@@ -146,6 +155,7 @@ fn sealed_before(
         if !is_in_order || restored.tier.is_some() {
             return None;
         }
+
         let mut replicas = active.replicas.clone();
         if !replicas.contains(&segment.by) {
             replicas.push(segment.by);
@@ -171,6 +181,7 @@ fn sealed_before(
         });
         next = (segment.base, segment.epoch);
     }
+
     sealed.reverse();
     Some(sealed)
 }

@@ -40,11 +40,13 @@ pub(super) fn seal_and_open(image: &mut Image, seal: &SealAndOpen) -> Result<Ope
     if Rule::ROLL_AT_VERSION.holds() {
         check_state(segment, SegmentState::Active)?;
     }
+
     let have = segment.isr.len();
     let need = segment.min_insync_count();
     if have < need && Rule::ROLL_NEEDS_MIN_INSYNC.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }
+
     let mut complete = Vec::with_capacity(have);
     for member in &segment.isr {
         complete.push(current_incarnation(image, *member, Rule::ROLL_AT_VERSION)?);
@@ -57,6 +59,7 @@ pub(super) fn seal_and_open(image: &mut Image, seal: &SealAndOpen) -> Result<Ope
         complete: completed(&complete, &seal.durable),
         lossy: false,
     };
+
     let next = next_segment(image, seal.partition, segment, &seal.next)?;
     end(image, seal.partition, ending, next)
 }
@@ -97,11 +100,13 @@ pub(super) fn recover(image: &mut Image, recovery: &CommitSeal) -> Result<Opened
     if Rule::RECOVERY_AWAITS_LOST.holds() && !is_unverified {
         check_nobody_decides(image, segment, recovery)?;
     }
+
     let complete = check_complete(image, segment, recovery)?;
     let largest = recovery.answers.iter().map(|answer| answer.leo).max();
     if !is_unverified && largest.is_some_and(|largest| largest != recovery.end) {
         return Err(ApplyError::InvalidRange);
     }
+
     let mut next = next_segment(image, recovery.partition, segment, &recovery.next)?;
     if Rule::RECOVERY_SKIPS_OFFSETS.holds() {
         // The base jumps over the offset floor in whole steps, which lets replicas recognise the
@@ -116,6 +121,7 @@ pub(super) fn recover(image: &mut Image, recovery: &CommitSeal) -> Result<Opened
         // The epoch must not be below an epoch that a lost majority may have used (R45).
         next.epoch = next.epoch.max(image.epoch_floors.shared());
     }
+
     end(
         image,
         recovery.partition,
@@ -134,6 +140,7 @@ pub(super) fn single(image: &mut Image, seal: &SealAndOpenSingle) -> Result<Open
             broker: seal.leader,
         });
     }
+
     let leader = Member::new(seal.leader, seal.leader_incarnation);
     let next = NextSegment {
         id: seal.next,
@@ -150,6 +157,7 @@ pub(super) fn single(image: &mut Image, seal: &SealAndOpenSingle) -> Result<Open
         complete: completed(&[leader], &[leader]),
         lossy: false,
     };
+
     let next = next_segment(image, seal.partition, segment, &next)?;
     end(image, seal.partition, ending, next)
 }
@@ -278,6 +286,7 @@ fn next_segment(
     if partition.segments.iter().any(|known| known.id == next.id) {
         return Err(ApplyError::SegmentIdTaken { id: next.id });
     }
+
     check_replicas(image, &next.replicas)?;
     check_distinct(&next.isr)?;
     for member in &next.isr {
@@ -291,6 +300,7 @@ fn next_segment(
             checked => checked.map(|_| ())?,
         }
     }
+
     let leader = next.leader;
     if !next.isr.contains(&leader) {
         return Err(ApplyError::LeaderNotInSync { leader });
@@ -301,6 +311,7 @@ fn next_segment(
             broker: leader.broker,
         });
     }
+
     let topic = image
         .topic_by_id(id.topic)
         .ok_or(ApplyError::UnknownTopic)?;
@@ -313,6 +324,7 @@ fn next_segment(
     if have < need && Rule::NEXT_ISR_LARGE_ENOUGH.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }
+
     Ok(record)
 }
 
@@ -351,6 +363,7 @@ pub(super) fn check_replicas(image: &Image, replicas: &[BrokerId]) -> Result<(),
         let asked = i16::try_from(replicas.len()).unwrap_or(i16::MAX);
         return Err(ApplyError::InvalidReplicationFactor { asked });
     }
+
     for broker in replicas {
         let known = image.brokers.get(broker).filter(|node| !node.roles.gateway);
         let known = known.ok_or(ApplyError::UnknownBroker { broker: *broker })?;
@@ -376,6 +389,7 @@ fn end(
     if ending.end < open.base || !has_room || ending.end > open.base.plus(UNCLEAN_GAP) {
         return Err(ApplyError::InvalidRange);
     }
+
     next.base = next.base.max(ending.end).max(partition.log_start);
     let base = open.base;
     // A consumer below the log start is reset, by default to the end, and would skip new records.
@@ -394,6 +408,7 @@ fn end(
     {
         (next.base, restored.base) = (raised, raised);
     }
+
     // An unclean recovery can end a segment before the reserved offsets that it has skipped.
     let is_kept = |gap: &Range<Offset>| gap.start < base || gap.end <= ending.end;
     partition.restore_gaps.retain(is_kept);
@@ -412,6 +427,7 @@ fn end(
             seal(last, ending);
         }
     }
+
     if partition.segments.is_empty() {
         if partition.tiered_range().is_none() {
             if !keeps_log_start {
@@ -421,6 +437,7 @@ fn end(
             partition.record_hole(base, &next);
         }
     }
+
     let opened = Opened {
         partition: id,
         segment: next.id,

@@ -22,12 +22,14 @@ pub(super) fn delete(
 ) -> Result<Applied, ApplyError> {
     let partition = find_partition(image, id)?;
     let ends = check_sealed_run(partition, 0, segments)?;
+
     let level = image.feature_level;
     let records_hole = level >= FeatureLevel::V3;
     let partition = partition_mut(image, id)?;
     partition.segments = partition.segments.split_off(segments.len());
     partition.log_start = partition.log_start.max(log_start).max(ends);
     partition.prune_gaps(level);
+
     // Without a recorded hole, a gap before the chain would look like records that only the store
     // has.
     let front = partition.segments.front();
@@ -35,6 +37,7 @@ pub(super) fn delete(
     if let Some(front) = front.cloned() {
         partition.record_hole(ends, &front);
     }
+
     Ok(Applied::SegmentsDeleted {
         log_start: partition.log_start,
     })
@@ -66,6 +69,7 @@ pub(super) fn replace(
 ) -> Result<Applied, ApplyError> {
     let partition = find_partition(image, id)?;
     check_tiering(image, id, new)?;
+
     let begins = old
         .first()
         .and_then(|first| {
@@ -76,6 +80,7 @@ pub(super) fn replace(
         })
         .ok_or_else(|| stale(partition))?;
     let end = check_sealed_run(partition, begins, old)?;
+
     let replaced = partition.segments.iter().skip(begins).take(old.len());
     let first = replaced.clone().next().ok_or(ApplyError::InvalidCount)?;
     let last = replaced.clone().last().ok_or(ApplyError::InvalidCount)?;
@@ -90,6 +95,7 @@ pub(super) fn replace(
     if !fits {
         return Err(ApplyError::InvalidRange);
     }
+
     if partition
         .segments
         .iter()
@@ -102,6 +108,7 @@ pub(super) fn replace(
         let current = last.version;
         return Err(ApplyError::StaleVersion { current });
     }
+
     let complete = merged_copies(replaced.clone(), last, &new.complete)?;
     let compaction = Compaction {
         clean_end: new.clean_end,
@@ -126,6 +133,7 @@ pub(super) fn replace(
         compaction: Some(compaction),
         ..last.clone()
     };
+
     let partition = partition_mut(image, id)?;
     let rest = partition.segments.split_off(begins).split_off(old.len());
     partition.segments.push_back(merged);
@@ -170,11 +178,13 @@ fn merged_copies<'a>(
     if named.is_empty() && members.len() > 1 {
         return Err(ApplyError::InvalidMembers);
     }
+
     let have = members.len();
     let need = last.min_insync_count();
     if have < need && Rule::KEEP_ENOUGH_COPIES.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }
+
     let is_missing = |segment: &SegmentRecord, member: &Member| {
         let mut complete = segment.complete.iter();
         complete.all(|copy| copy.member() != *member)
@@ -186,6 +196,7 @@ fn merged_copies<'a>(
     if let Some(member) = missing {
         return Err(ApplyError::NotComplete { member });
     }
+
     let complete = members.iter().map(|member| Complete {
         broker: member.broker,
         incarnation: member.incarnation,

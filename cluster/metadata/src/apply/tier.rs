@@ -32,10 +32,12 @@ pub(super) fn commit(image: &mut Image, commit: &CommitTier) -> Result<Applied, 
     if !topic.is_some_and(|topic| topic.is_tiered()) {
         return Err(ApplyError::TieringDisabled);
     }
+
     let current = partition.tier_seq();
     if current.checked_add(1) != Some(commit.seq) {
         return Err(ApplyError::StaleTierSeq { current });
     }
+
     let member = commit.leader;
     let leads =
         |open: &SegmentRecord| open.state == SegmentState::Active && open.leader_member() == member;
@@ -45,6 +47,7 @@ pub(super) fn commit(image: &mut Image, commit: &CommitTier) -> Result<Applied, 
     if !(1..=MANIFEST_KEY_BYTES_MAX).contains(&commit.manifest.key.len()) {
         return Err(ApplyError::InvalidEntries);
     }
+
     let end = match &commit.change {
         TierChange::Keep => partition.tier_end(),
         TierChange::Append(segments) => check_append(partition, segments)?,
@@ -55,6 +58,7 @@ pub(super) fn commit(image: &mut Image, commit: &CommitTier) -> Result<Applied, 
     } else {
         partition.tiered_holes().copied().collect()
     };
+
     let partition = partition_mut(image, commit.partition)?;
     partition.tier = Some(TierRecord {
         seq: commit.seq,
@@ -112,6 +116,7 @@ fn check_rewind(partition: &PartitionRecord, base: Offset) -> Result<Offset, App
     if base >= partition.tier_end() {
         return Err(ApplyError::InvalidRange);
     }
+
     let chain = &partition.segments;
     let begins = chain.binary_search_by(|segment| segment.base.cmp(&base));
     let begins = begins.map_err(|later| match later {
@@ -123,6 +128,7 @@ fn check_rewind(partition: &PartitionRecord, base: Offset) -> Result<Offset, App
         let offset = segment.base;
         return Err(ApplyError::NotLocal { offset });
     }
+
     // The tier never ends after a hole.
     let before = begins.checked_sub(1).and_then(|before| chain.get(before));
     let hole = partition.tiered_holes().find(|hole| hole.next_base == base);

@@ -78,6 +78,7 @@ pub(super) fn insert(image: &mut Image, command: &Command) -> Result<Applied, Ap
         // fields.
         return Err(ApplyError::InvalidCount);
     };
+
     if !is_topic_name(name) {
         return Err(ApplyError::InvalidName);
     }
@@ -91,6 +92,7 @@ pub(super) fn insert(image: &mut Image, command: &Command) -> Result<Applied, Ap
     tier::check_configs(image, &OrdMap::new(), &configs)?;
     check_count(0, partitions)?;
     check_ids(&Vector::new(), partitions)?;
+
     let mut topic = Topic {
         id: *id,
         name: name.clone(),
@@ -103,6 +105,7 @@ pub(super) fn insert(image: &mut Image, command: &Command) -> Result<Applied, Ap
     };
     let first_epoch = image.epoch_floors.of(name);
     topic.partitions = first_chains(image, &topic, partitions, *leader, first_epoch)?;
+
     image.epoch_floors.created(name);
     image.topics.insert(name.clone(), *id);
     image.topic_index.add(&topic);
@@ -130,6 +133,7 @@ pub(super) fn delete(image: &mut Image, id: TopicId) -> Result<Applied, ApplyErr
         return Err(ApplyError::TopicProtected);
     }
     crate::schemas::check_deletion(image, id)?;
+
     tier::remember_deleted(image, id)?;
     let topic = image
         .topics_by_id
@@ -139,12 +143,14 @@ pub(super) fn delete(image: &mut Image, id: TopicId) -> Result<Applied, ApplyErr
     image.sparkplug_metrics.remove(&id);
     image.schemas.remove(&id);
     image.topic_index.remove(&topic);
+
     let epochs = topic.partitions.iter().map(|partition| partition.epoch());
     if let Some(last) = epochs.max()
         && image.feature_level >= FeatureLevel::V2
     {
         image.epoch_floors.deleted(&topic.name, last);
     }
+
     // A route decision keeps a level's records in one topic, so the decision is obsolete once the
     // records are gone.
     for level in image.reverse_index.take_levels(id) {
@@ -171,6 +177,7 @@ pub(super) fn create_partitions(
     }
     let total = check_count(count, add)?;
     check_ids(&topic.partitions, add)?;
+
     let first = topic.partitions.front();
     let (leader, first_epoch) = first
         .and_then(|first| Some((first.segments.last()?.leader, first.first_epoch)))
@@ -181,6 +188,7 @@ pub(super) fn create_partitions(
     } else {
         first_epoch
     };
+
     let added = first_chains(image, topic, add, leader, first_epoch)?;
     let is_internal = topic.internal;
     image.topic_index.add_partitions(added.len(), is_internal);
@@ -242,6 +250,7 @@ pub(super) fn alter_configs(
 ) -> Result<Applied, ApplyError> {
     let topic = image.topic_by_id(id).ok_or(ApplyError::UnknownTopic)?;
     let mut configs = altered(&topic.configs, set, delete)?;
+
     let mut layers = topic.layers.as_deref().cloned().or_else(|| {
         let chosen = chosen?;
         Some(ConfigLayers::split(topic.configs.clone(), |name, value| {
@@ -255,6 +264,7 @@ pub(super) fn alter_configs(
         layers.alter(set, delete, image.feature_level);
         configs = altered(&OrdMap::new(), &layers.merged(), &[])?;
     }
+
     let ends_tiering = tier::check_configs(image, &topic.configs, &configs)?;
     let brokers = image.broker_configs.clone();
     let level = image.feature_level;
@@ -405,6 +415,7 @@ fn first_chain(
     if i16::try_from(replicas.len()) != Ok(asked) {
         return Err(ApplyError::InvalidReplicationFactor { asked });
     }
+
     let members = replicas.iter().filter_map(|id| {
         let broker = image.brokers.get(id)?;
         Some((broker, image.member(*id)?))
@@ -412,6 +423,7 @@ fn first_chain(
     // The segment is empty, so every replica is in sync.
     let (fenced, live): (Vec<_>, Vec<_>) = members.partition(|(broker, _)| broker.fenced);
     let isr: Vec<Member> = live.into_iter().map(|(_, member)| member).collect();
+
     let wanted = new.leader.or_else(|| Some(isr.first()?.broker));
     let Some(wanted) = wanted else {
         let broker = replicas.first().copied().unwrap_or(single);
@@ -423,6 +435,7 @@ fn first_chain(
     } else {
         ApplyError::NotReplica { broker: wanted }
     })?;
+
     let has_choice = replicas.len() > 1 && image.feature_level >= FeatureLevel::V2;
     let preferred_leader = new.leader.or_else(|| replicas.first().copied());
     let next = NextSegment {
@@ -432,6 +445,7 @@ fn first_chain(
         leader,
         flush: new.flush,
     };
+
     // A lost majority may have had this partition (R45). No client keeps offsets of internal
     // topics.
     let floor = image.offset_floor.filter(|_| !topic.internal);
@@ -443,6 +457,7 @@ fn first_chain(
     if segment.isr.len() < segment.min_insync_count() {
         segment.elr = fenced.into_iter().map(|(_, member)| member).collect();
     }
+
     Ok(PartitionRecord {
         log_start: Offset::ZERO,
         first_epoch,

@@ -42,6 +42,7 @@ pub(super) fn next(own: &Hello, said: &BTreeMap<String, SeedAnswer>) -> Bootstra
     if let Some(step) = standing_cluster(said) {
         return step;
     }
+
     let mut founders: BTreeMap<NodeId, (String, QuorumNode)> = BTreeMap::new();
     let mut waiting = None;
     let mut is_seed = false;
@@ -62,6 +63,7 @@ pub(super) fn next(own: &Hello, said: &BTreeMap<String, SeedAnswer>) -> Bootstra
                 continue;
             }
         };
+
         is_seed |= hello == own;
         if let Some(why) = contradiction(own, seed, hello, &founders) {
             return BootstrapStep::Reject(why);
@@ -71,12 +73,14 @@ pub(super) fn next(own: &Hello, said: &BTreeMap<String, SeedAnswer>) -> Bootstra
         }
         founders.insert(hello.node, (seed.clone(), hello.me.clone()));
     }
+
     if let Some(why) = waiting {
         return BootstrapStep::Wait(why);
     }
     if !is_seed {
         return BootstrapStep::Wait("the seeds have not bootstrapped the cluster yet".to_owned());
     }
+
     match founders.first_key_value() {
         Some((first, _)) if *first == own.node => {
             let founders = founders.into_iter().map(|(id, (_, node))| (id, node));
@@ -135,6 +139,7 @@ fn contradiction(
             list(ours)
         ));
     }
+
     let same_id = founders.get(&id).filter(|(_, node)| *node != hello.me);
     if same_id.is_some() || (id == own.node && hello != own) {
         return Some(format!(
@@ -147,6 +152,7 @@ fn contradiction(
             "seeds {other} and {seed} are the same node (node id {id})"
         ));
     }
+
     if !hello.me.controller {
         return Some(format!(
             "node {id} at seed {seed} does not have the controller role, which seeds need as the \

@@ -119,10 +119,12 @@ impl Hub {
             cluster,
             feature_level_max,
         } = options;
+
         let me = cluster.me();
         let mut seeds = cluster.seeds;
         seeds.sort();
         seeds.dedup();
+
         let hub = Arc::new(Self {
             env,
             node,
@@ -140,6 +142,7 @@ impl Hub {
             leaving: SetOnce::new(),
             gateway_timeout: cluster.gateways.registration_timeout,
         });
+
         if let Some(transport) = hub.links.transport() {
             transport.serve(Arc::clone(&hub) as Arc<dyn Handler>);
         }
@@ -170,6 +173,7 @@ impl Hub {
             if let Some(promise) = self.promise.lock().await.clone() {
                 return Ok(promise);
             }
+
             let said = self.ask_seeds().await;
             let step = if self.me.gateway {
                 patience.next(self.node, &said, self.env.now())
@@ -190,6 +194,7 @@ impl Hub {
                     return self.keep(promise).await;
                 }
             };
+
             if rounds.is_multiple_of(ROUNDS_PER_LINE) {
                 tracing::info!(reason = %waits_for, "waiting to bootstrap or join the cluster");
             }
@@ -431,6 +436,7 @@ impl Hub {
         if let Err(why) = promise.check() {
             return FoundAnswer::Refused(why.to_string());
         }
+
         let standing = self.promise.lock().await.clone();
         match standing {
             Some(standing) if standing.cluster_id == promise.cluster_id => {
@@ -446,6 +452,7 @@ impl Hub {
             }
             None => {}
         }
+
         if !*self.is_open.lock() {
             return FoundAnswer::Later("the node is starting".to_owned());
         }
@@ -456,6 +463,7 @@ impl Hub {
                     .to_owned(),
             );
         }
+
         let cluster_id = promise.cluster_id.clone();
         match self.keep(promise).await {
             Ok(standing) if standing.cluster_id == cluster_id => FoundAnswer::Promised,
@@ -472,6 +480,7 @@ impl Hub {
             let log = self.log().ok_or(RequestError::Starting)?;
             return Ok(log.serve(from.node, request).await?);
         }
+
         let ours = self.links.cluster_id();
         let theirs = &request.cluster_id;
         let is_hello = request.kind == Kind::Hello;
@@ -480,6 +489,7 @@ impl Hub {
             let theirs = theirs.clone();
             return Err(RequestError::OtherCluster { ours, theirs });
         }
+
         let answer = match request.kind {
             Kind::Hello => wire::answer(&self.hello()),
             Kind::Found => {

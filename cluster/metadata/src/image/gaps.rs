@@ -194,6 +194,7 @@ impl PartitionRecord {
                 break;
             }
         }
+
         match &self.tier {
             Some(tier) if self.tiered_range().is_some() => {
                 ranges.extend(tier.holes.iter().map(|hole| hole.start..hole.next_base));
@@ -203,12 +204,14 @@ impl PartitionRecord {
             }
             _ => {}
         }
+
         // A lost segment may contain a gap of a restore, which must not count twice.
         let is_covered =
             |gap: &&Range<Offset>| ranges.iter().any(|range| range.contains(&gap.start));
         let restore_gaps = self.restore_gaps.iter().filter(|gap| !is_covered(gap));
         let restore_gaps: Vec<_> = restore_gaps.cloned().collect();
         ranges.extend(restore_gaps);
+
         let log_start = self.log_start.0;
         let thinned = self
             .thinned

@@ -245,6 +245,7 @@ impl PartitionRecord {
             // The reader comes from a deleted topic of this name, and has read nothing of this one.
             return Some((asked, Offset::ZERO));
         }
+
         let segments = &self.segments;
         let (epoch, index) = match segments.binary_search_by(|segment| segment.epoch.cmp(&asked)) {
             Ok(index) => (asked, index),
@@ -259,6 +260,7 @@ impl PartitionRecord {
                 }
             }
         };
+
         let reused = self
             .restored
             .and_then(|restored| restored.reused_from(asked));
@@ -266,6 +268,7 @@ impl PartitionRecord {
         if let Some(hole) = self.tiered_holes().find(|hole| asked < hole.next_epoch) {
             return Some((epoch, hole.start.min(reused)));
         }
+
         let rest = segments.iter().skip(index);
         let mut neighbours = rest.clone().zip(rest.skip(1));
         let hole = neighbours.find(|(one, next)| one.end != Some(next.base));

@@ -247,11 +247,13 @@ impl RouteTable {
                 table.routes.push(route)
             }
         }
+
         // Sorting makes the result independent of the order in which routes and closures were
         // stored.
         table
             .unsettled
             .sort_by_key(|route| route.last_change().version);
+
         let keeps_places = self.routes.len() <= table.routes.len()
             && self.routes.iter().zip(&table.routes).all(|(old, new)| {
                 Arc::ptr_eq(old, new) || (old.pattern == new.pattern && old.topic == new.topic)
@@ -260,11 +262,13 @@ impl RouteTable {
             table.by_filter.clone_from(&self.by_filter);
             table.by_topic.clone_from(&self.by_topic);
         }
+
         for (position, route) in table.routes.iter().enumerate() {
             let old = self.routes.get(position).filter(|_| keeps_places);
             if old.is_some_and(|old| Arc::ptr_eq(old, route)) {
                 continue;
             }
+
             let of_topic = table.by_topic.entry(route.topic.clone()).or_default();
             // If routes of one filter have moved up, `old` also appears one position earlier, so
             // the search runs backwards.
@@ -277,6 +281,7 @@ impl RouteTable {
                 table.by_filter.insert(route.pattern.plain(), position);
             }
         }
+
         table
     }
 }

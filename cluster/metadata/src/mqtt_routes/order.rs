@@ -75,6 +75,7 @@ pub fn restore_place(image: &Image, source: &[MqttRoute], at: usize) -> Option<u
     if image.feature_level < FeatureLevel::V3 || route.topic == CLOSURE_TOPIC {
         return None;
     }
+
     let own = route.pattern.plain();
     let table = image.mqtt_routes.all();
     table.iter().enumerate().position(|(index, known)| {
@@ -93,6 +94,7 @@ pub fn restore_place(image: &Image, source: &[MqttRoute], at: usize) -> Option<u
                 .filter(|(_, other)| is_same(other));
             same.nth(earlier).is_some_and(|(place, _)| place > at)
         };
+
         let other = known.pattern.plain();
         covers(other, own) && !covers(own, other) && (known.is_active() || is_behind())
     })

@@ -87,6 +87,7 @@ impl RoutePattern {
         if levels.len() > PATTERN_LEVELS_MAX {
             return Err(PatternError::TooDeep);
         }
+
         let mut plain = Vec::with_capacity(levels.len());
         let mut names: Vec<(&str, KeyPart)> = Vec::new();
         for (index, level) in levels.iter().enumerate() {
@@ -95,6 +96,7 @@ impl RoutePattern {
                 return Err(PatternError::NotLast((*level).to_owned()));
             }
             plain.push(wildcard);
+
             let Some(name) = name else { continue };
             if names.iter().any(|(known, _)| *known == name) {
                 return Err(PatternError::Repeated("filter", name.to_owned()));
@@ -105,6 +107,7 @@ impl RoutePattern {
             };
             names.push((name, part));
         }
+
         let parts = key.map(|key| parse_key(key, &names)).transpose()?;
         let wildcards = plain.iter().filter(|level| matches!(**level, "+" | "#"));
         let wildcards = wildcards.count();
@@ -151,6 +154,7 @@ impl RoutePattern {
             Some([KeyPart::Rest(index)]) => return Cow::Borrowed(rest(*index).unwrap_or_default()),
             Some(parts) => parts,
         };
+
         let mut key = String::with_capacity(topic.len());
         for part in parts {
             match part {
@@ -214,6 +218,7 @@ impl RoutePattern {
                 }
             }
         }
+
         left.is_empty().then_some(values)
     }
 }
@@ -279,6 +284,7 @@ fn parse_key(template: &str, names: &[(&str, KeyPart)]) -> Result<Vec<KeyPart>, 
             left = after;
             continue;
         };
+
         let (written, after) = opened.split_once('}').ok_or(PatternError::Brace)?;
         let is_named = |(name, part): &&(&str, KeyPart)| {
             written == *name
@@ -286,6 +292,7 @@ fn parse_key(template: &str, names: &[(&str, KeyPart)]) -> Result<Vec<KeyPart>, 
         };
         let found = names.iter().find(is_named);
         let (name, part) = found.ok_or_else(|| PatternError::UnknownName(written.to_owned()))?;
+
         // Each name may appear once, so that a key is no longer than its topic and its template
         // together.
         if parts.contains(part) {

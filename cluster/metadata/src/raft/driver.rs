@@ -40,6 +40,7 @@ impl RaftLog {
         let mut membership = None;
         let mut pacemaker = HeartbeatSchedule::default();
         let mut trimming = Trimming::default();
+
         loop {
             let now = metrics.borrow_and_update().clone();
             if let Err(error) = &now.running_state
@@ -54,11 +55,13 @@ impl RaftLog {
                 });
                 return;
             }
+
             if membership != *now.membership_config.log_id() {
                 membership = *now.membership_config.log_id();
                 self.found_at.lock().clear();
                 self.set_addresses(&now);
             }
+
             self.publish_leadership(self.leadership_of(&now));
             self.beat(&now, &mut pacemaker).await;
             self.trim(&now, &mut trimming).await;
@@ -67,6 +70,7 @@ impl RaftLog {
             } else if now.state == ServerState::Leader {
                 *self.doubt.lock() = None;
             }
+
             let quiet = is_alone(&now, self.node) && now.state == ServerState::Leader;
             let changed = metrics.changed();
             if quiet {
@@ -147,6 +151,7 @@ impl RaftLog {
         if self.env.now() < lease_end + YIELD_FOR && self.should_yield(metrics) {
             return;
         }
+
         let voters = metrics.membership_config.membership().get_joint_config();
         if self.election.lock().is_due(self.env.now()) {
             self.ask_voters(voters).await;
@@ -156,6 +161,7 @@ impl RaftLog {
         if !self.would_win(voters) || !self.overcomes_doubt(metrics).await {
             return;
         }
+
         tracing::info!(
             term = metrics.current_term,
             "no metadata leader; starting an election"
@@ -201,6 +207,7 @@ impl RaftLog {
         let Ok(last) = self.last_log_id().await else {
             return;
         };
+
         let asked = self.env.now();
         let mut others: BTreeSet<NodeId> = voters.iter().flatten().copied().collect();
         others.remove(&self.node);
@@ -220,6 +227,7 @@ impl RaftLog {
             });
         }
         drop(answered);
+
         let majority = async { while !self.would_win(voters) && answers.recv().await.is_some() {} };
         // A timeout is harmless, because later responses count as well.
         let _ = self.env.timeout(ROUND_MAX, majority).await;

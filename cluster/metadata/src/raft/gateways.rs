@@ -143,6 +143,7 @@ impl RaftLog {
             *absences = GatewayAbsences::default();
             return;
         }
+
         let mut learners = self.members();
         let image = self.published.image();
         let now = self.env.now();
@@ -165,6 +166,7 @@ impl RaftLog {
             });
             absences.look(traces, now);
         }
+
         learners.retain(|id, learner| {
             let entry = registered.get(id);
             let silent = absences.silent_for(*id, now);
@@ -176,6 +178,7 @@ impl RaftLog {
         if let Err(why) = self.remove_learners(learners).await {
             tracing::debug!(%why, "failed to remove gateways from the metadata quorum; will retry");
         }
+
         for (id, gateway) in registered {
             if gateway.fenced && absences.silent_for(id, now) >= timeout {
                 let member = Member::new(gateway.id, gateway.incarnation);

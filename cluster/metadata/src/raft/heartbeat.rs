@@ -110,10 +110,12 @@ impl RaftLog {
         {
             return;
         }
+
         // Raft's own heartbeat shows whether a majority answers, and carries the commit index.
         if let Err(error) = self.raft.heartbeat().await {
             tracing::debug!(%error, "raft has stopped");
         }
+
         let useful = begins || self.is_heard(metrics);
         let beats = useful.then(|| self.beats(metrics));
         let queued = Arc::clone(&pacemaker.queued);
@@ -140,6 +142,7 @@ impl RaftLog {
             matched.is_some_and(|matched| *matched >= metrics.last_applied)
         };
         let others: Vec<(NodeId, bool)> = others.map(|id| (id, is_caught_up(id))).collect();
+
         let contacts = Arc::clone(&self.contacts);
         let env = self.env.clone();
         let links = self.links.clone();

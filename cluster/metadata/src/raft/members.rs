@@ -113,12 +113,14 @@ fn admit(nodes: &BTreeMap<NodeId, QuorumNode>, request: &JoinRequest) -> Admissi
             "address is missing or too long, or data directory id is missing".to_owned(),
         );
     }
+
     let twin = nodes
         .iter()
         .find(|(id, known)| **id != *node && known.directory_id == me.directory_id);
     if let Some((id, _)) = twin {
         return Admission::Rejected(format!("the data directory belongs to node {id}"));
     }
+
     let gateways = nodes.values().filter(|known| known.gateway).count();
     match nodes.get(node) {
         Some(known) if known == me => Admission::Known,
@@ -175,6 +177,7 @@ impl RaftLog {
                 _ => JoinAnswer::Later("no metadata leader is known".to_owned()),
             };
         }
+
         let mut nodes = nodes_of(&metrics);
         let objection = self.feature_level_objection(&request);
         if let Some(answer) = objection.or_else(|| self.role_objection(&request)) {
@@ -183,6 +186,7 @@ impl RaftLog {
         if let Some(answer) = self.removal_objection(&nodes, &request) {
             return answer;
         }
+
         match admit(&nodes, &request) {
             Admission::Rejected(why) => return JoinAnswer::Refused(why),
             Admission::Known => {}
@@ -195,6 +199,7 @@ impl RaftLog {
                 if let Some(answer) = objection {
                     return answer;
                 }
+
                 let _admission = self.admission.lock().await;
                 // The previous leader may have raised the level in an entry that is not applied yet.
                 if request.feature_level < FeatureLevel::LATEST
@@ -205,6 +210,7 @@ impl RaftLog {
                 if let Some(answer) = self.feature_level_objection(&request) {
                     return answer;
                 }
+
                 if let Err(why) = self.vacate(request.node, known).await {
                     return JoinAnswer::Later(why.to_string());
                 }
@@ -215,6 +221,7 @@ impl RaftLog {
                 }
             }
         }
+
         JoinAnswer::Joined {
             cluster_id: self.links.cluster_id(),
             nodes,
@@ -268,6 +275,7 @@ impl RaftLog {
                 me.addr
             )));
         }
+
         // A node that is still reachable at its old address reports the new address, and so is not
         // mistaken for a copy.
         let twin = at_old.and_then(|(_, there)| there.filter(|there| Some(there) == known));
@@ -329,6 +337,7 @@ impl RaftLog {
         if !self.is_heard(&metrics) {
             return Err(MembershipError::NoLeader);
         }
+
         let image = self.published.image();
         let is_removed = image
             .brokers
@@ -338,6 +347,7 @@ impl RaftLog {
         if node == self.node && !is_removed {
             return Err(MembershipError::IsLeader);
         }
+
         let membership = &metrics.membership_config;
         let ids = BTreeSet::from([node]);
         if membership.voter_ids().any(|voter| voter == node) {
@@ -381,6 +391,7 @@ impl RaftLog {
         if metrics.state != ServerState::Leader {
             return;
         }
+
         let membership = metrics.membership_config.membership();
         if membership.get_joint_config().len() > 1 {
             // A leader has died between the two steps of a change, or another change came in
@@ -392,6 +403,7 @@ impl RaftLog {
             }
             return;
         }
+
         let voters: BTreeSet<NodeId> = metrics.membership_config.voter_ids().collect();
         if voters.len() >= self.voters_wanted {
             return;
@@ -400,6 +412,7 @@ impl RaftLog {
         if chosen.is_empty() {
             return;
         }
+
         tracing::info!(?chosen, "promoting nodes to metadata quorum voters");
         if let Err(why) = self.change(ChangeMembers::AddVoterIds(chosen)).await {
             tracing::warn!(%why, "failed to add quorum voters; retrying");
@@ -448,6 +461,7 @@ impl RaftLog {
                 contact: contacts.get(id).copied().unwrap_or_default(),
             }
         });
+
         QuorumStatus {
             leader,
             term: metrics.current_term,

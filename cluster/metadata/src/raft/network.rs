@@ -238,6 +238,7 @@ impl RaftNetwork<Types> for RaftClient {
         lift_timeout();
         let limit = option.hard_ttl();
         let sent = self.links.call(self.target, Kind::Append, &request, limit);
+
         let higher = |answer: &AppendEntriesResponse<NodeId>| match answer {
             AppendEntriesResponse::HigherVote(vote) => Some(*vote),
             _ => None,
@@ -271,12 +272,14 @@ impl RaftNetwork<Types> for RaftClient {
             offset: request.offset,
             done: request.done,
         };
+
         let target = self.target;
         lift_timeout();
         let limit = option.hard_ttl();
         let sent = self
             .links
             .call_with(target, Kind::Snapshot, &head, &request.data, limit);
+
         let vote = |answer: &Result<InstallSnapshotResponse<NodeId>, InstallSnapshotError>| {
             answer.as_ref().ok().map(|installed| installed.vote)
         };

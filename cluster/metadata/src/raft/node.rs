@@ -242,6 +242,7 @@ impl RaftLog {
                 Err(error) => return Err(raft_failed(error)),
             }
         }
+
         // The stored membership is known only once openraft has started.
         let state = self.raft.call(|raft| {
             raft.with_raft_state(|state| {
@@ -251,6 +252,7 @@ impl RaftLog {
             })
         });
         let (voters, nodes) = state.await.map_err(raft_failed)?;
+
         if self.links.transport().is_none() && nodes > 1 {
             return Err(MetadataError::NoConnections { nodes });
         }
@@ -314,11 +316,13 @@ impl RaftLog {
         if self.links.transport().is_some() && is_too_large(&envelope) {
             return Err(ProposeError::Apply(ApplyError::InvalidCount));
         }
+
         let began = self.env.now();
         loop {
             if self.is_closing() {
                 return Err(ProposeError::Unavailable(Unavailability::Closing));
             }
+
             let left = (began + PROPOSE_MAX).saturating_sub(self.env.now());
             let route = self.route();
             if let Some(term) = term
@@ -328,6 +332,7 @@ impl RaftLog {
                 let reason = Unavailability::NotLeader { leader: None };
                 return Err(ProposeError::Unavailable(reason));
             }
+
             let proposed = match route {
                 ProposalRoute::Here => self.write_here(envelope.clone(), left).await,
                 ProposalRoute::To(leader) => self.forward(leader, &envelope, left).await,
@@ -370,6 +375,7 @@ impl RaftLog {
                 Err(_) => return Proposed::OutcomeUnknown,
             }
         };
+
         match written {
             // Raft's own entries are never proposed here, so a command always has an outcome.
             Ok(response) => Proposed::Applied(
@@ -534,6 +540,7 @@ impl MetadataLog for RaftLog {
         let running = metrics.running_state.is_ok() && !self.is_closing();
         let diverged =
             metrics.last_applied.is_some() && *self.diverged_at.lock() == metrics.last_applied;
+
         MetadataHealth {
             leader: running && metrics.state == ServerState::Leader,
             applied,

@@ -96,6 +96,7 @@ impl Replayed {
             last = log_id;
         }
         void_eligibility(&mut state.image);
+
         // A log must not be ahead of its vote.
         let vote = to_bytes("vote", &Vote::new(term, node))?;
         store.put(Key::Vote, &vote, Durability::Synced)?;

@@ -71,6 +71,7 @@ impl RaftLog {
             let theirs = request.cluster_id;
             return Err(ServeError::OtherCluster { ours, theirs });
         }
+
         let answer = match request.kind {
             Kind::Vote => {
                 let asked: VoteRequest<NodeId> = request.value()?;
@@ -134,6 +135,7 @@ impl RaftLog {
         if !vote.committed {
             return Err(ServeError::NotElected(from));
         }
+
         let (ours, applied) = {
             let metrics = self.raft().metrics();
             let metrics = metrics.borrow();
@@ -148,15 +150,18 @@ impl RaftLog {
                 last_known = last_known.max(Some(id));
             }
         }
+
         let Some(id) = last_known.filter(|id| Some(*id) != applied) else {
             return Ok(());
         };
+
         // A former leader may have entries that were replaced. openraft responds to such a leader
         // with the current vote.
         let is_present = *vote >= ours;
         if Some(id) < applied && !(is_present && self.log.has_other(id).await.map_err(raft)?) {
             return Ok(());
         }
+
         if is_present && std::mem::replace(&mut *self.diverged_at.lock(), applied) != applied {
             tracing::error!(
                 leader = %from,
@@ -177,6 +182,7 @@ impl RaftLog {
         let named: Vec<LogId> = request.prev_log_id.into_iter().chain(ids.clone()).collect();
         self.check_leader(from, &request.vote, &named).await?;
         check_order(request.prev_log_id, ids)?;
+
         let catches_up = named.last().copied() >= request.leader_commit;
         self.hear_from(request.vote);
         let answer = self.raft().call(|raft| raft.append_entries(request)).await;
@@ -210,17 +216,20 @@ impl RaftLog {
         if head.offset.saturating_add(len) > SNAPSHOT_BYTES_MAX {
             return Err(ServeError::SnapshotTooLarge);
         }
+
         let vote = self.raft().metrics().borrow().vote;
         // The chunks of a former leader must not be mixed with the chunks of the current one.
         if head.vote < vote {
             return Ok(Ok(InstallSnapshotResponse { vote }));
         }
+
         self.hear_from(head.vote);
         let data = match self.incoming.lock().push(&head, &request.raw) {
             Ok(Some(data)) => data,
             Ok(None) => return Ok(Ok(InstallSnapshotResponse { vote })),
             Err(mismatch) => return Ok(Err(mismatch.into())),
         };
+
         let read = move || snapshot::decode(&data).map(|_| data);
         let read = self.env.blocking("metadata-snapshot", read).await;
         let data = read.unwrap_or(Err(StoreError::ShuttingDown));
@@ -228,6 +237,7 @@ impl RaftLog {
             meta: head.meta,
             snapshot: Box::new(Cursor::new(data.map_err(ServeError::Snapshot)?)),
         };
+
         let installed = self
             .raft()
             .call(|raft| raft.install_full_snapshot(head.vote, whole));

@@ -97,6 +97,7 @@ fn check_files(env: &Env, path: &Path) -> Result<(), MetadataError> {
         path: path.to_owned(),
         error,
     };
+
     if !env.fs.exists(path).map_err(io)? {
         return Err(lost());
     }
@@ -104,6 +105,7 @@ fn check_files(env: &Env, path: &Path) -> Result<(), MetadataError> {
     if entries.is_empty() {
         return Err(lost());
     }
+
     for (what, is_it) in REQUIRED_FILES {
         if !entries.iter().any(|entry| is_it(&entry.name)) {
             let damage = StoreError::Missing { what };
