@@ -37,9 +37,11 @@ impl EpochFloors {
         let floor = last.next().max(self.of(name));
         self.by_name.insert(name.to_owned(), floor);
         if self.by_name.len() > NAMES_MAX {
-            let floors = std::mem::take(&mut self.by_name);
-            let floors = floors.values().map(|floor| floor.0);
-            self.shared = floors.fold(self.shared, i32::max);
+            let forgotten = std::mem::take(&mut self.by_name);
+            self.shared = forgotten
+                .values()
+                .map(|floor| floor.0)
+                .fold(self.shared, i32::max);
         }
     }
 
@@ -51,9 +53,11 @@ impl EpochFloors {
 
     /// Puts the floor of every name far above `highest`, beyond the epochs that a lost majority has used.
     pub(crate) fn jump(&mut self, highest: LeaderEpoch) {
-        let floors = std::mem::take(&mut self.by_name);
-        let floors = floors.values().map(|floor| floor.0);
-        let highest = floors.fold(self.shared.max(highest.0), i32::max);
+        let forgotten = std::mem::take(&mut self.by_name);
+        let highest = forgotten
+            .values()
+            .map(|floor| floor.0)
+            .fold(self.shared.max(highest.0), i32::max);
         self.shared = highest.saturating_add(JUMP);
     }
 

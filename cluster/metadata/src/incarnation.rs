@@ -217,7 +217,11 @@ impl IncarnationFile {
         let store = move || {
             let mut note = file.note.lock();
             let before = note.clone();
-            let with_mount = file.boot_and_mount.clone().filter(|_| file.notes_mount);
+            let with_mount = if file.notes_mount {
+                file.boot_and_mount.clone()
+            } else {
+                None
+            };
             change(&mut note, &with_mount.or_else(|| file.boot_id.clone()));
 
             let written = write(&file.env, &file.path, &note);

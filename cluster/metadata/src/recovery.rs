@@ -137,8 +137,11 @@ impl Recovery {
             ));
         }
 
-        let lost = nodes.into_iter().map(|(id, node)| (broker(id), node.addr));
-        let lost = lost.filter(|(id, _)| !survivors.contains(id)).collect();
+        let lost = nodes
+            .into_iter()
+            .map(|(id, node)| (broker(id), node.addr))
+            .filter(|(id, _)| !survivors.contains(id))
+            .collect();
         let image = self.image();
         let losses = image
             .partitions()
@@ -199,10 +202,11 @@ pub(crate) fn loss(
     {
         let mut sound = segment.complete.iter().filter(|copy| !copy.corrupt);
         let is_held = sound.any(|copy| survives(copy.member()));
-        match (segment.end.filter(|_| !is_held), sealed.last_mut()) {
-            (Some(end), Some(last)) if last.1 == segment.base => last.1 = end,
-            (Some(end), _) => sealed.push((segment.base, end)),
-            (None, _) => {}
+        if !is_held && let Some(end) = segment.end {
+            match sealed.last_mut() {
+                Some(last) if last.1 == segment.base => last.1 = end,
+                _ => sealed.push((segment.base, end)),
+            }
         }
     }
 

@@ -162,8 +162,9 @@ fn rejected(reason: impl Into<String>) -> ApplyError {
 
 /// Applies [`crate::Command::AlterSchema`].
 pub(crate) fn alter(image: &mut Image, change: &AlterSchema) -> Result<Applied, ApplyError> {
-    let topic = image.topic_by_id(change.topic);
-    let topic = topic.ok_or(ApplyError::UnknownTopic)?;
+    let topic = image
+        .topic_by_id(change.topic)
+        .ok_or(ApplyError::UnknownTopic)?;
     let present = image.schemas.get(&change.topic);
     // A proposal with an unknown outcome may be repeated.
     if present == change.schema.as_ref() {

@@ -94,8 +94,9 @@ fn check_assignment(
         }
     }
 
-    let topic = image.topic_by_id(id.topic);
-    let topic = topic.ok_or(ApplyError::UnknownTopic)?;
+    let topic = image
+        .topic_by_id(id.topic)
+        .ok_or(ApplyError::UnknownTopic)?;
     let need = usize::try_from(topic.min_insync(&image.broker_configs)).unwrap_or(1);
     if replicas.len() < need {
         return Err(ApplyError::BreaksMinInsync {
@@ -115,9 +116,10 @@ fn adopt_replication_factor(image: &mut Image, id: TopicId) {
     };
     let mut counts = topic.partitions.iter().map(|record| {
         let is_settled = record.assignment.is_some() && record.reassigned_from().is_none();
-        i16::try_from(record.assigned().len())
-            .ok()
-            .filter(|_| is_settled)
+        if !is_settled {
+            return None;
+        }
+        i16::try_from(record.assigned().len()).ok()
     });
 
     if let Some(Some(factor)) = counts.next()

@@ -262,7 +262,8 @@ fn restarted_open(
 
     // The lost set records the incarnation whose data is gone. A later recovery asks the broker's
     // current incarnation.
-    if let Some(gone) = was_isr.or(was_elr).filter(|_| has_left)
+    if has_left
+        && let Some(gone) = was_isr.or(was_elr)
         && after.isr.len() < after.min_insync_count()
         && !after.lost.iter().any(|lost| lost.broker == gone.broker)
     {
@@ -496,7 +497,9 @@ pub(crate) fn void_eligibility(image: &mut Image) {
 
     // Clients ignore a leader whose epoch is below an epoch that the lost nodes advertised.
     let highest = image.partitions().map(|(.., record)| record.epoch()).max();
-    if let Some(highest) = highest.filter(|_| image.feature_level >= crate::FeatureLevel::V2) {
+    if image.feature_level >= crate::FeatureLevel::V2
+        && let Some(highest) = highest
+    {
         image.epoch_floors.jump(highest);
     }
 
@@ -507,8 +510,8 @@ pub(crate) fn void_eligibility(image: &mut Image) {
         let highest = open
             .map(|segment| segment.base)
             .chain(image.offset_floor)
-            .max();
-        let highest = highest.unwrap_or(Offset::ZERO);
+            .max()
+            .unwrap_or(Offset::ZERO);
         image.offset_floor = Some(highest.plus(OFFSET_JUMP - highest.0 % UNCLEAN_GAP));
     }
 }

@@ -122,8 +122,9 @@ pub(super) fn remove(
     image.per_broker_configs.remove(&id);
 
     let is_removed = |id| image.brokers.get(&id).is_some_and(|broker| broker.removed);
-    let partitions = image.partitions();
-    let orphans = partitions.filter_map(|(id, ..)| Some((id, image.orphans(id, is_removed)?)));
+    let orphans = image
+        .partitions()
+        .filter_map(|(id, ..)| Some((id, image.orphans(id, is_removed)?)));
     for (partition, (orphans, end)) in orphans.collect::<Vec<_>>() {
         segments::delete(image, partition, &orphans, end)?;
     }

@@ -44,8 +44,11 @@ pub(super) fn alter(image: &mut Image, change: &AlterIsr) -> Result<u32, ApplyEr
     // proposal of an unchanged ISR verifies all members.
     let joins = |member: &&Member| !segment.isr.contains(member);
     let is_same = isr.len() == segment.isr.len() && !isr.iter().any(|member| joins(&member));
-    let verified = isr.iter().filter(|member| is_same || joins(member));
-    let verified: Vec<BrokerId> = verified.map(|member| member.broker).collect();
+    let verified: Vec<BrokerId> = isr
+        .iter()
+        .filter(|member| is_same || joins(member))
+        .map(|member| member.broker)
+        .collect();
     segment
         .unverified
         .retain(|broker| !verified.contains(broker));

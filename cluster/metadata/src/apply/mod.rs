@@ -379,8 +379,10 @@ fn partition_mut(image: &mut Image, id: PartitionId) -> Result<&mut PartitionRec
 /// Returns the topic for modification. Every change of a topic must use this function, because
 /// [`Image::changed_topics`] depends on the recorded change.
 fn topic_mut(image: &mut Image, id: TopicId) -> Result<&mut Topic, ApplyError> {
-    let topic = image.topics_by_id.get_mut(&id);
-    let topic = topic.ok_or(ApplyError::UnknownTopic)?;
+    let topic = image
+        .topics_by_id
+        .get_mut(&id)
+        .ok_or(ApplyError::UnknownTopic)?;
     image.topic_index.touch(id);
     Ok(Arc::make_mut(topic))
 }

@@ -66,9 +66,10 @@ pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, 
             routes.insert(place, Arc::new(route));
         }
         RouteChange::Remove { route, offsets, .. } => {
-            let mut all = routes.iter_mut();
-            let found = all.find(|known| known.is_active() && known.added.version == *route);
-            let found = found.ok_or(ApplyError::MqttRoutesChanged)?;
+            let found = routes
+                .iter_mut()
+                .find(|known| known.is_active() && known.added.version == *route)
+                .ok_or(ApplyError::MqttRoutesChanged)?;
             Arc::make_mut(found).removed = Some(begin(offsets));
         }
         RouteChange::Restore {
@@ -193,8 +194,11 @@ fn check_room(routes: &[Arc<MqttRoute>]) -> Result<(), ApplyError> {
     let boundaries = routes
         .iter()
         .flat_map(|route| route.removed.iter().chain([&route.added]));
-    let offsets = boundaries.flat_map(|boundary| boundary.offsets.values());
-    let offsets = offsets.map(Vec::len).sum();
+    let offsets = boundaries
+        .flat_map(|boundary| boundary.offsets.values())
+        .map(Vec::len)
+        .sum();
+
     let kept = "MQTT routes, with removed ones whose records are still stored";
     for (count, limit, what) in [
         (active, MQTT_ROUTES_MAX, "MQTT routes"),

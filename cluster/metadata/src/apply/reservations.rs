@@ -43,9 +43,11 @@ pub(super) fn skip(
 ) -> Result<Applied, ApplyError> {
     let segment = open_segment(find_partition(image, id)?, segment)?;
     check_state(segment, SegmentState::Sealing)?;
-    let end = segment.reserved_end;
-    let end = end.filter(|end| (segment.base..*end).contains(&from));
-    let end = end.ok_or(ApplyError::InvalidRange)?;
+    let end = segment
+        .reserved_end
+        .filter(|end| (segment.base..*end).contains(&from))
+        .ok_or(ApplyError::InvalidRange)?;
+
     let is_hidden = hides_gaps(image);
     let partition = partition_mut(image, id)?;
     partition.power_cut_gap = is_hidden.then_some(from..end);

@@ -56,8 +56,7 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
     let created = topic_mut(&mut next, id)?;
     let layers = topic.layers.as_ref();
     created.layers = layers.map(|layers| Arc::new(layers.fitted_to(&topic.configs)));
-    let records = created.partitions.iter_mut();
-    for (record, restored) in records.zip(&topic.partitions) {
+    for (record, restored) in created.partitions.iter_mut().zip(&topic.partitions) {
         add_history(Arc::make_mut(record), restored, image.feature_level)?;
     }
 
@@ -112,8 +111,11 @@ fn add_history(
         None if level >= FeatureLevel::V3 => (Offset::ZERO..=base).contains(&restored.log_start),
         None => base >= Offset::ZERO && restored.log_start == base,
     };
-    let active = record.segments.back_mut().filter(|_| is_possible);
-    let active = active.ok_or(ApplyError::InvalidRange)?;
+    if !is_possible {
+        return Err(ApplyError::InvalidRange);
+    }
+
+    let active = record.segments.back_mut().ok_or(ApplyError::InvalidRange)?;
     // A deleted topic of the same name may have raised the first epoch of new topics.
     active.epoch = active.epoch.max(restored.epoch);
     active.base = base;
@@ -133,9 +135,11 @@ fn add_history(
     }
 
     let sealed = sealed_before(&active, restored).ok_or(ApplyError::InvalidRange)?;
-    let segments = restored.sealed.iter();
-    let gaps = segments.filter_map(|segment| Some(segment.base..segment.gap_end?));
-    record.restore_gaps = gaps.collect();
+    record.restore_gaps = restored
+        .sealed
+        .iter()
+        .filter_map(|segment| Some(segment.base..segment.gap_end?))
+        .collect();
     record.segments = sealed.into_iter().chain([active]).collect();
     check_tier(record).map_err(|_| ApplyError::InvalidRange)
 }

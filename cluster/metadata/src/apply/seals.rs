@@ -365,8 +365,11 @@ pub(super) fn check_replicas(image: &Image, replicas: &[BrokerId]) -> Result<(),
     }
 
     for broker in replicas {
-        let known = image.brokers.get(broker).filter(|node| !node.roles.gateway);
-        let known = known.ok_or(ApplyError::UnknownBroker { broker: *broker })?;
+        let known = image
+            .brokers
+            .get(broker)
+            .filter(|node| !node.roles.gateway)
+            .ok_or(ApplyError::UnknownBroker { broker: *broker })?;
         if known.lost && Rule::NEXT_ISR_NOT_LOST.holds() {
             return Err(ApplyError::DeclaredLost { broker: *broker });
         }
@@ -383,8 +386,9 @@ fn end(
     mut next: SegmentRecord,
 ) -> Result<Opened, ApplyError> {
     let partition = find_partition(image, id)?;
-    let open = partition.active();
-    let open = open.ok_or(ApplyError::StaleSegment { current: None })?;
+    let open = partition
+        .active()
+        .ok_or(ApplyError::StaleSegment { current: None })?;
     let has_room = open.base <= Offset(i64::MAX - UNCLEAN_GAP);
     if ending.end < open.base || !has_room || ending.end > open.base.plus(UNCLEAN_GAP) {
         return Err(ApplyError::InvalidRange);

@@ -33,8 +33,11 @@ pub(super) fn delete(
     // Without a recorded hole, a gap before the chain would look like records that only the store
     // has.
     let front = partition.segments.front();
-    let front = front.filter(|segment| records_hole && partition.log_start < segment.base);
-    if let Some(front) = front.cloned() {
+    if records_hole
+        && let Some(front) = front
+            .filter(|segment| partition.log_start < segment.base)
+            .cloned()
+    {
         partition.record_hole(ends, &front);
     }
 
@@ -186,12 +189,13 @@ fn merged_copies<'a>(
     }
 
     let is_missing = |segment: &SegmentRecord, member: &Member| {
-        let mut complete = segment.complete.iter();
-        complete.all(|copy| copy.member() != *member)
+        segment.complete.iter().all(|copy| copy.member() != *member)
     };
     let missing = replaced.find_map(|segment| {
-        let mut members = members.iter();
-        members.find(|member| is_missing(segment, member)).copied()
+        members
+            .iter()
+            .find(|member| is_missing(segment, member))
+            .copied()
     });
     if let Some(member) = missing {
         return Err(ApplyError::NotComplete { member });

@@ -118,11 +118,12 @@ fn check_rewind(partition: &PartitionRecord, base: Offset) -> Result<Offset, App
     }
 
     let chain = &partition.segments;
-    let begins = chain.binary_search_by(|segment| segment.base.cmp(&base));
-    let begins = begins.map_err(|later| match later {
-        0 => ApplyError::NotLocal { offset: base },
-        _ => ApplyError::InvalidRange,
-    })?;
+    let begins = chain
+        .binary_search_by(|segment| segment.base.cmp(&base))
+        .map_err(|later| match later {
+            0 => ApplyError::NotLocal { offset: base },
+            _ => ApplyError::InvalidRange,
+        })?;
     let mut given_up = chain.iter().skip(begins);
     if let Some(segment) = given_up.find(|segment| is_only_in_store(partition, segment)) {
         let offset = segment.base;

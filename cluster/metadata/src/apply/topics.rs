@@ -437,7 +437,11 @@ fn first_chain(
     })?;
 
     let has_choice = replicas.len() > 1 && image.feature_level >= FeatureLevel::V2;
-    let preferred_leader = new.leader.or_else(|| replicas.first().copied());
+    let preferred_leader = if has_choice {
+        new.leader.or_else(|| replicas.first().copied())
+    } else {
+        None
+    };
     let next = NextSegment {
         id: new.id,
         replicas,
@@ -448,7 +452,11 @@ fn first_chain(
 
     // A lost majority may have had this partition (R45). No client keeps offsets of internal
     // topics.
-    let floor = image.offset_floor.filter(|_| !topic.internal);
+    let floor = if topic.internal {
+        None
+    } else {
+        image.offset_floor
+    };
     let mut segment = SegmentRecord {
         base: floor.unwrap_or(Offset::ZERO),
         min_insync: topic.min_insync(&image.broker_configs),
@@ -461,7 +469,7 @@ fn first_chain(
     Ok(PartitionRecord {
         log_start: Offset::ZERO,
         first_epoch,
-        preferred_leader: preferred_leader.filter(|_| has_choice),
+        preferred_leader,
         assignment: None,
         segments: [segment].into_iter().collect(),
         tier: None,

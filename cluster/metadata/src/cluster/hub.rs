@@ -231,8 +231,9 @@ impl Hub {
 
     /// Loads the promise that an earlier start has stored, if any.
     pub(crate) async fn load_promise(&self) -> Result<Option<Promise>, MetadataError> {
-        let stored = on_store(&self.env, &self.store, Promise::load).await;
-        let stored = stored.map_err(|error| MetadataError::Raft(error.to_string()))?;
+        let stored = on_store(&self.env, &self.store, Promise::load)
+            .await
+            .map_err(|error| MetadataError::Raft(error.to_string()))?;
         if let Some(promise) = &stored {
             self.bind(promise);
         }
@@ -417,7 +418,11 @@ impl Hub {
     /// Returns the reason why the cluster rejects this node, or `None` if the node is accepted.
     pub(crate) fn rejection(&self) -> Option<String> {
         let rejection = self.rejection.lock().clone();
-        rejection.or_else(|| self.expulsion.get().filter(|_| self.me.gateway).cloned())
+        if rejection.is_none() && self.me.gateway {
+            return self.expulsion.get().cloned();
+        }
+
+        rejection
     }
 
     pub(super) fn set_rejection(&self, why: Option<String>) {

@@ -300,8 +300,12 @@ impl SegmentCopy {
         segment: &SegmentRecord,
         member: Member,
     ) -> Self {
-        let record = image.partition(partition);
-        let record = record.filter(|_| image.feature_level >= FeatureLevel::V2);
+        let record = if image.feature_level >= FeatureLevel::V2 {
+            image.partition(partition)
+        } else {
+            None
+        };
+
         Self {
             partition,
             segment: segment.id,

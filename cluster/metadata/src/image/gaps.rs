@@ -208,8 +208,12 @@ impl PartitionRecord {
         // A lost segment may contain a gap of a restore, which must not count twice.
         let is_covered =
             |gap: &&Range<Offset>| ranges.iter().any(|range| range.contains(&gap.start));
-        let restore_gaps = self.restore_gaps.iter().filter(|gap| !is_covered(gap));
-        let restore_gaps: Vec<_> = restore_gaps.cloned().collect();
+        let restore_gaps: Vec<_> = self
+            .restore_gaps
+            .iter()
+            .filter(|gap| !is_covered(gap))
+            .cloned()
+            .collect();
         ranges.extend(restore_gaps);
 
         let log_start = self.log_start.0;
@@ -217,8 +221,9 @@ impl PartitionRecord {
             .thinned
             .iter()
             .rev()
-            .take_while(|thinned| thinned.offsets.end > from);
-        let thinned = thinned.cloned().collect();
+            .take_while(|thinned| thinned.offsets.end > from)
+            .cloned()
+            .collect();
         Gaps {
             log_start,
             ranges,
@@ -291,14 +296,15 @@ impl PartitionRecord {
 impl Image {
     /// Returns the inner gaps of a topic's partitions, from feature level 5.
     pub fn inner_gaps(&self, topic: &Topic) -> Vec<(PartitionId, InnerGaps)> {
+        if self.feature_level < FeatureLevel::V5 {
+            return Vec::new();
+        }
+
         let ids = (0..).map(PartitionIndex).map(|index| PartitionId {
             topic: topic.id,
             index,
         });
-        let partitions = ids
-            .zip(&topic.partitions)
-            .filter(|_| self.feature_level >= FeatureLevel::V5);
-        partitions
+        ids.zip(&topic.partitions)
             .filter_map(|(id, record)| Some((id, record.inner_gaps()?)))
             .collect()
     }

@@ -250,8 +250,9 @@ impl PartitionRecord {
         let (epoch, index) = match segments.binary_search_by(|segment| segment.epoch.cmp(&asked)) {
             Ok(index) => (asked, index),
             Err(later) => {
-                let merged = segments.get(later);
-                let merged = merged.and_then(|segment| segment.earlier_epoch(asked));
+                let merged = segments
+                    .get(later)
+                    .and_then(|segment| segment.earlier_epoch(asked));
                 match (merged, later.checked_sub(1)) {
                     (Some(earlier), _) => (earlier.epoch, later),
                     (None, Some(before)) => (segments.get(before)?.epoch, before),
@@ -263,8 +264,8 @@ impl PartitionRecord {
 
         let reused = self
             .restored
-            .and_then(|restored| restored.reused_from(asked));
-        let reused = reused.unwrap_or(NO_END);
+            .and_then(|restored| restored.reused_from(asked))
+            .unwrap_or(NO_END);
         if let Some(hole) = self.tiered_holes().find(|hole| asked < hole.next_epoch) {
             return Some((epoch, hole.start.min(reused)));
         }

@@ -189,8 +189,9 @@ impl Image {
         partition: PartitionId,
         is_gone: impl Fn(BrokerId) -> bool,
     ) -> Option<(Vec<SegmentId>, Offset)> {
-        let record = self.partition(partition);
-        let record = record.filter(|record| record.tiered_range().is_none())?;
+        let record = self
+            .partition(partition)
+            .filter(|record| record.tiered_range().is_none())?;
         let is_orphan = |segment: &&SegmentRecord| {
             !segment.state.is_open() && segment.replicas.iter().all(|id| is_gone(*id))
         };

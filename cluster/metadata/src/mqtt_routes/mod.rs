@@ -264,7 +264,11 @@ impl RouteTable {
         }
 
         for (position, route) in table.routes.iter().enumerate() {
-            let old = self.routes.get(position).filter(|_| keeps_places);
+            let old = if keeps_places {
+                self.routes.get(position)
+            } else {
+                None
+            };
             if old.is_some_and(|old| Arc::ptr_eq(old, route)) {
                 continue;
             }

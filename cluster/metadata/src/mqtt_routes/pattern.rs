@@ -109,8 +109,10 @@ impl RoutePattern {
         }
 
         let parts = key.map(|key| parse_key(key, &names)).transpose()?;
-        let wildcards = plain.iter().filter(|level| matches!(**level, "+" | "#"));
-        let wildcards = wildcards.count();
+        let wildcards = plain
+            .iter()
+            .filter(|level| matches!(**level, "+" | "#"))
+            .count();
         Ok(Self {
             texts: Texts {
                 filter: filter.to_owned(),
@@ -194,7 +196,11 @@ impl RoutePattern {
 
     /// Extracts the value of each level of the filter from `key`.
     fn values_of<'k>(&self, key: &'k str) -> Option<[Option<&'k str>; PATTERN_LEVELS_MAX]> {
-        let parts = self.key.as_deref().filter(|_| self.is_reversible)?;
+        if !self.is_reversible {
+            return None;
+        }
+
+        let parts = self.key.as_deref()?;
         let mut values = [None; PATTERN_LEVELS_MAX];
         let mut left = key;
         for (at, part) in parts.iter().enumerate() {

@@ -117,12 +117,15 @@ impl RaftLog {
         let own_term = applied_term == Some(metrics.current_term);
         let leads = own_term && self.is_heard(metrics);
         let is_self = metrics.current_leader == Some(self.node);
+        let leader = if is_self && !leads {
+            None
+        } else {
+            metrics.current_leader
+        };
+
         Leadership {
             term: metrics.current_term,
-            leader: metrics
-                .current_leader
-                .filter(|_| !is_self || leads)
-                .map(broker),
+            leader: leader.map(broker),
             leads,
         }
     }

@@ -147,10 +147,11 @@ impl RaftLog {
         let mut learners = self.members();
         let image = self.published.image();
         let now = self.env.now();
-        let registered = image.gateways();
-        let registered =
-            registered.filter_map(|gateway| Some((NodeId::try_from(gateway.id.0).ok()?, gateway)));
-        let registered: BTreeMap<NodeId, _> = registered.collect();
+        let registered: BTreeMap<NodeId, _> = image
+            .gateways()
+            .filter_map(|gateway| Some((NodeId::try_from(gateway.id.0).ok()?, gateway)))
+            .collect();
+
         {
             let mut contacts = self.contacts.lock();
             contacts.retain(|id, _| learners.contains_key(id));

@@ -445,8 +445,9 @@ impl RaftLog {
         // metrics), which waits for the first borrow.
         let leader = self.heard_leader();
         let contacts = self.contacts.lock().clone();
-        let metrics = self.raft().metrics();
-        let metrics = metrics.borrow();
+        let metrics_watch = self.raft().metrics();
+        let metrics = metrics_watch.borrow();
+
         let membership = &metrics.membership_config;
         let configs = membership.membership().get_joint_config();
         let members = membership.nodes().map(|(id, node)| {
@@ -478,8 +479,12 @@ impl RaftLog {
     /// Returns the leader if this node has heard the leader recently, or if this node leads and a
     /// majority has answered recently.
     pub(crate) fn heard_leader(&self) -> Option<BrokerId> {
-        let leader = self.leadership.borrow().leader;
-        leader.filter(|_| !self.is_overdue())
+        let leader = self.leadership.borrow().leader?;
+        if self.is_overdue() {
+            None
+        } else {
+            Some(leader)
+        }
     }
 
     /// Records that a member advertises a different address than the membership says.
@@ -497,8 +502,8 @@ impl RaftLog {
 
     /// Returns this node's entry in the membership, or `None` if the node is not a member.
     pub(crate) fn known_as(&self) -> Option<QuorumNode> {
-        let metrics = self.raft().metrics();
-        let metrics = metrics.borrow();
+        let metrics_watch = self.raft().metrics();
+        let metrics = metrics_watch.borrow();
         let mut nodes = metrics.membership_config.nodes();
         nodes
             .find(|(id, _)| **id == self.node)

@@ -290,8 +290,8 @@ impl RaftLog {
     }
 
     fn route(&self) -> ProposalRoute {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics_watch = self.raft.metrics();
+        let metrics = metrics_watch.borrow();
         match metrics.current_leader {
             Some(leader) if leader == self.node => {
                 // A node without a transport writes locally in any case, so that the write reports
@@ -534,8 +534,8 @@ impl MetadataLog for RaftLog {
     }
 
     fn health(&self) -> MetadataHealth {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics_watch = self.raft.metrics();
+        let metrics = metrics_watch.borrow();
         let applied = metrics.last_applied.map_or(0, |id| id.index);
         let running = metrics.running_state.is_ok() && !self.is_closing();
         let diverged =

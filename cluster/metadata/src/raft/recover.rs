@@ -86,8 +86,10 @@ impl Replayed {
         nodes.retain(|id, _| kept.contains(id));
         let membership = Membership::new(vec![BTreeSet::from([node])], nodes);
         let commands = commands.into_iter().map(Envelope::new);
-        let payloads = [EntryPayload::Membership(membership)].into_iter();
-        let payloads = payloads.chain(commands.map(EntryPayload::Normal));
+        let payloads = [EntryPayload::Membership(membership)]
+            .into_iter()
+            .chain(commands.map(EntryPayload::Normal));
+
         let mut state = self.state.clone();
         let mut last = LogId::default();
         for (index, payload) in (self.last_entry().1 + 1..).zip(payloads) {

@@ -76,8 +76,11 @@ impl RaftLog {
             Kind::Vote => {
                 let asked: VoteRequest<NodeId> = request.value()?;
                 self.check_vote(from, &asked.vote)?;
-                let answer = self.raft().call(|raft| raft.vote(asked)).await;
-                let answer = answer.map_err(raft)?;
+                let answer = self
+                    .raft()
+                    .call(|raft| raft.vote(asked))
+                    .await
+                    .map_err(raft)?;
                 if answer.vote_granted {
                     self.voted();
                 }
@@ -137,8 +140,8 @@ impl RaftLog {
         }
 
         let (ours, applied) = {
-            let metrics = self.raft().metrics();
-            let metrics = metrics.borrow();
+            let metrics_watch = self.raft().metrics();
+            let metrics = metrics_watch.borrow();
             (metrics.vote, metrics.last_applied)
         };
         let mut last_known = None;
@@ -185,8 +188,12 @@ impl RaftLog {
 
         let catches_up = named.last().copied() >= request.leader_commit;
         self.hear_from(request.vote);
-        let answer = self.raft().call(|raft| raft.append_entries(request)).await;
-        let answer = answer.map_err(raft)?;
+        let answer = self
+            .raft()
+            .call(|raft| raft.append_entries(request))
+            .await
+            .map_err(raft)?;
+
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
             self.hear();
         }
@@ -247,8 +254,8 @@ impl RaftLog {
     /// Proposes a command that another node has forwarded. The command is not forwarded again.
     async fn propose_for(&self, envelope: Envelope) -> Proposed {
         let heard = {
-            let metrics = self.raft().metrics();
-            let metrics = metrics.borrow();
+            let metrics_watch = self.raft().metrics();
+            let metrics = metrics_watch.borrow();
             if self.is_heard(&metrics) {
                 Ok(())
             } else {

@@ -58,8 +58,8 @@ impl MemoryStore {
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut DiskContent) -> T) -> Result<T, StoreError> {
-        let disk = self.0.lock();
-        let disk = disk.as_ref().ok_or(StoreError::Closed)?;
+        let slot = self.0.lock();
+        let disk = slot.as_ref().ok_or(StoreError::Closed)?;
         Ok(work(&mut disk.0.lock()))
     }
 }
