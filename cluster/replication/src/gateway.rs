@@ -45,6 +45,7 @@ impl Gateway {
         };
         let incarnation = propose(env, metadata, &process, None).await?;
         tracing::info!(incarnation = incarnation.0, "gateway registered");
+
         let gateway = Self {
             env: env.clone(),
             metadata: metadata.clone(),
@@ -53,11 +54,13 @@ impl Gateway {
             session_timeout: Duration::from_millis(config.cluster.session_timeout_ms),
             stopping: CancellationToken::new(),
         };
+
         let staying = gateway.clone().stay_registered(process);
         let staying = gateway.stopping.clone().run_until_cancelled_owned(staying);
         env.spawn("gateway registration", async move {
             staying.await;
         });
+
         let in_memory = env.clone().with_fs(Arc::new(MemFs::new()));
         let file = IncarnationFile::load(&in_memory, "/".as_ref()).await?;
         Ok((gateway, file))

@@ -82,12 +82,14 @@ impl Prober {
                 self.begin_round();
             }
             self.send_probes(is_round);
+
             let judged = self.judge(&mut standing, is_round);
             let is_unable = judged.unable.is_some();
             if *verdict.borrow() != judged {
                 verdict.send_replace(judged);
                 host.note_change();
             }
+
             if is_unable {
                 env.sleep_until_tick(UNABLE_INTERVAL).await;
             } else {
@@ -103,12 +105,14 @@ impl Prober {
         let is_sluggish = self.contact.disk.borrow().is_sluggish
             && self.timed_file.is_some()
             && image.stateful_nodes() > 1;
+
         let mut probes = self.probes.lock();
         probes.begin_round(&image, is_sluggish);
         let timed_file = self.timed_file.as_ref().filter(|_| probes.start_timing());
         let report = probes.report();
         drop(probes);
         tracing::trace!(?report, "round of probes");
+
         if let Some(path) = timed_file {
             host.spawn("timed write", Arc::clone(self).time_write(path.clone()));
         }

@@ -286,6 +286,7 @@ impl Replication {
         let open = record.active().ok_or(NotLed::NoLeader)?;
         let leader = open.leader;
         let epoch = open.epoch;
+
         if leader != self.me().broker {
             return Err(match open.state {
                 SegmentState::Active => NotLed::OtherLeader { leader, epoch },
@@ -298,6 +299,7 @@ impl Replication {
         if open.state != SegmentState::Active || open.leader_member() != self.me() {
             return Err(NotLed::NoLeader);
         }
+
         let hosted = self.host.hosted(id).ok_or(NotLed::Opening)?;
         // Between two segments of the same leader, the log queues appends for the next segment, so
         // clients notice nothing.
@@ -628,23 +630,27 @@ impl Replication {
                 "metadata: no leader; the metadata log has failed or contradicts the quorum's";
             reasons.push(text.to_owned());
         }
+
         for shard in self.host.log().health() {
             if let Some(failure) = shard.failure {
                 reasons.push(format!("log shard {}: {failure}", shard.shard));
             }
         }
+
         let image = self.host.image();
         if let Some(gateway) = &self.gateway {
             let reason = gateway.unready_because(self.controller.last_answered());
             reasons.extend(reason.map(str::to_owned));
             return reasons;
         }
+
         if !image.is_current(self.me()) {
             reasons.push("this broker was declared lost; restart it".to_owned());
         }
         if image.is_restoring() {
             reasons.push("a backup is being restored".to_owned());
         }
+
         let entry = image.brokers.get(&self.me().broker);
         if entry.is_some_and(|broker| broker.roles.broker) {
             reasons.extend(crate::stranded::unready_because(&image));
@@ -655,6 +661,7 @@ impl Replication {
         if self.host.is_stopping() || entry.is_some_and(|broker| broker.draining) {
             reasons.push("stopping".to_owned());
         }
+
         reasons
     }
 

@@ -10,6 +10,7 @@ pub(crate) fn unready_because(image: &Image) -> Option<String> {
     if !image.brokers.values().any(|broker| broker.lost) {
         return None;
     }
+
     let brokers = image.brokers.values();
     let have = brokers
         .filter(|broker| broker.roles.broker && !broker.lost)
@@ -18,6 +19,7 @@ pub(crate) fn unready_because(image: &Image) -> Option<String> {
         let is_unclean = open.isr.is_empty() && open.elr.is_empty();
         open.state == SegmentState::Sealing && (is_unclean || have < open.min_insync_count())
     };
+
     let mut stranded = Vec::new();
     let mut is_internal = false;
     let mut serves_any = false;
@@ -27,6 +29,7 @@ pub(crate) fn unready_because(image: &Image) -> Option<String> {
         serves_any |= !topic.internal && open.is_none();
         stranded.extend(open);
     }
+
     let need = stranded.iter().map(|open| open.min_insync_count()).max();
     let need = need.filter(|_| is_internal || !serves_any)?;
     let mut awaited = stranded
@@ -42,6 +45,7 @@ pub(crate) fn unready_because(image: &Image) -> Option<String> {
         ),
         None => "their recovery is in progress".to_owned(),
     };
+
     let count = stranded.len();
     Some(format!("{count} partition(s) have no leader: {advice}"))
 }

@@ -128,6 +128,7 @@ impl Census {
         let Some(topic) = new.or(old) else {
             return;
         };
+
         let count = |topic: Option<&Arc<Topic>>| topic.map_or(0, |known| known.partitions.len());
         let mut olds = old.into_iter().flat_map(|topic| topic.partitions.iter());
         let mut news = new.into_iter().flat_map(|topic| topic.partitions.iter());
@@ -141,6 +142,7 @@ impl Census {
             {
                 continue;
             }
+
             if let (Some(before), Some(after)) = (before, after) {
                 self.events.note(before, after);
             }
@@ -172,8 +174,10 @@ impl Census {
         let Some(open) = record.active() else {
             return;
         };
+
         let preferred = record.preferred_leader.unwrap_or(open.leader);
         add(self.preferred.entry(preferred).or_default(), true);
+
         let is_sealing = open.state == SegmentState::Sealing;
         let wanted = record.replication_factor(topic);
         add(&mut self.counts.leaderless, is_sealing);
@@ -182,6 +186,7 @@ impl Census {
             &mut self.counts.under_min_isr,
             open.isr.len() < open.min_insync_count(),
         );
+
         for broker in &open.replicas {
             let load = self.loads.entry(*broker).or_default();
             let leads = *broker == open.leader && !is_sealing;

@@ -57,6 +57,7 @@ impl ControllerInner {
             None => self.interval.max(ALONE_PAUSE),
         };
         let mut due = self.env.now();
+
         loop {
             leadership.borrow_and_update();
             let has_news = self.look_at_peers();
@@ -68,6 +69,7 @@ impl ControllerInner {
                 due = next_tick(now, interval);
                 self.send_heartbeat();
             }
+
             let changed = async {
                 let changed = match &mut reached {
                     Some(reached) => reached.changed().await.is_ok(),

@@ -171,6 +171,7 @@ impl Controller {
             local: Arc::clone(&deps.local),
             peers: deps.peers.clone(),
         };
+
         let inner = Arc::new(ControllerInner {
             env: deps.env,
             metadata: deps.metadata,
@@ -196,11 +197,13 @@ impl Controller {
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         });
+
         if let Some(peers) = &inner.peers {
             let liveness = LivenessService(Arc::clone(&inner));
             peers.serve(Service::LIVENESS, Arc::new(liveness));
             peers.serve(Service::SEAL, Arc::new(SealService(deps.local)));
         }
+
         inner.spawn("controller", Arc::clone(&inner).run());
         inner.spawn("heartbeats", Arc::clone(&inner).send_heartbeats());
         Ok(Self { inner })
@@ -315,11 +318,13 @@ impl ControllerInner {
                 .saturating_sub(2 * self.interval);
             term.lives(member, at.max(self.env.now().saturating_sub(spare)));
         }
+
         let seals = term.seals().len();
         tracing::info!(term = number, seals, "became the active controller");
         *self.term.lock() = Some((number, term));
         // The controller should hear its own broker first.
         self.heartbeat_now.notify_one();
+
         let mut images = self.metadata.changes();
         let mut shown = Shown::default();
         loop {
@@ -327,11 +332,13 @@ impl ControllerInner {
             if !now.leads || now.term != number {
                 return;
             }
+
             images.borrow_and_update();
             let (effects, due) = self.tick(&mut shown);
             for effect in effects {
                 self.perform(number, effect);
             }
+
             tokio::select! {
                 biased;
                 changed = leadership.changed() => if changed.is_err() {
@@ -424,14 +431,17 @@ impl ControllerInner {
             self.metrics.sealed(sealed);
         }
         self.metrics.happened(term.take_events());
+
         let left = term.seals().len();
         if let Some(longest) = sealed.iter().map(|sealed| sealed.took).max() {
             tracing::info!(count = sealed.len(), ?longest, left, "segments sealed");
         }
+
         if now >= shown.metrics + SHOWN_EVERY || !sealed.is_empty() {
             shown.metrics = now;
             self.metrics.shown(term.counts(), term.seals());
         }
+
         if left == 0 {
             shown.warned = now;
         } else if now >= shown.warned + WARN_EVERY {

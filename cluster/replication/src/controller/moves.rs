@@ -131,10 +131,12 @@ impl Moves {
             let holders = brokers.healthy.values().filter(|load| load.replicas > 0);
             self.is_filling = (FILLING_HOLDERS_MIN..self.healthy.len()).contains(&holders.count());
         }
+
         if now < self.looked.saturating_add(PAUSE) {
             return Vec::new();
         }
         self.looked = now;
+
         self.rolls.clear();
         let mut not_rolled = BTreeSet::new();
         self.ordered.retain(|id, (segment, at)| {
@@ -147,6 +149,7 @@ impl Moves {
             is_open && !is_late
         });
         let mut commands = self.find_repairs(image, brokers, &not_rolled, now);
+
         // A balancing plan assumes that the previous plan has been carried out.
         let is_quiet = self.rolls.is_empty() && self.ordered.is_empty() && brokers.are_ready;
         let since = self.settled.max(self.balanced);
@@ -158,6 +161,7 @@ impl Moves {
         if is_quiet && has_placed_orders(image) && now >= since + wait {
             commands.extend(self.balance(image, brokers, now));
         }
+
         commands
     }
 
@@ -240,6 +244,7 @@ impl Moves {
             healthy,
             overdue: &brokers.overdue,
         });
+
         for &(id, topic, record) in partitions {
             // A roll begins with an fsync on the leader, and ends with a next leader that must reach
             // this one.
@@ -252,6 +257,7 @@ impl Moves {
             let Some(open) = record.active().filter(can_roll) else {
                 continue;
             };
+
             let fit = if has_enough_sound(brokers.healthy, open.min_insync_count()) {
                 &among_sound
             } else {
@@ -288,6 +294,7 @@ impl Moves {
                     load.replicas += u32::from(!open.replicas.contains(&member.broker));
                 }
             }
+
             let replicas = placed.replicas.iter().map(|member| member.broker);
             let replicas = replicas.filter(|_| has_placed_orders(image));
             self.order(image, id, replicas.collect(), None);
@@ -358,6 +365,7 @@ impl Moves {
         let Some(open) = open.filter(|_| !self.ordered.contains_key(&partition)) else {
             return;
         };
+
         let order = RollOrder {
             partition,
             segment: open.id,
@@ -494,12 +502,14 @@ impl PlacementTarget<'_> {
         if !has_placed_orders(self.image) {
             return false;
         }
+
         let is_spare = |id: &BrokerId| self.healthy.contains(id) && !replicas.contains(id);
         if replicas.len() > wanted.max(open.min_insync_count())
             || record.assigned().iter().any(is_spare)
         {
             return true;
         }
+
         let unhealthy = replicas.iter().filter(|id| !self.healthy.contains(id));
         let mut unhealthy = unhealthy
             .filter_map(|id| self.image.brokers.get(id))

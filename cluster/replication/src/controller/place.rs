@@ -98,11 +98,13 @@ impl Placer {
             .map(|member| (member, census.load(member.broker)))
             .collect();
         drop(census);
+
         if has_enough_sound(&healthy, 1) {
             let faulty = healthy.iter().filter(|(_, load)| load.has_disk_fault);
             unavailable.extend(faulty.map(|(member, load)| (*member, *load)));
             healthy.retain(|_, load| !load.has_disk_fault);
         }
+
         let wanted = ask.replication_factor.max(1);
         let brokers = healthy.len() + unavailable.len();
         if wanted > brokers {
@@ -114,6 +116,7 @@ impl Placer {
         if healthy.is_empty() {
             return Err(PlaceError::NobodyAlive);
         }
+
         // A random start makes topics begin at different brokers when all loads are equal.
         let start = self.env.random_u64() >> 1;
         let mut segments = Vec::with_capacity(ask.count);
@@ -128,11 +131,13 @@ impl Placer {
                     load.leads += SAME_TOPIC * u32::from(*member == leader);
                 }
             }
+
             unavailable.sort_by_key(|(member, load)| (load.replicas, *member));
             for (member, load) in unavailable.iter_mut().take(wanted - brokers.len()) {
                 load.replicas += SAME_TOPIC;
                 brokers.push(member.broker);
             }
+
             segments.push(NewSegment {
                 id: SegmentId(Uuid::from_bytes(self.env.random_uuid())),
                 replicas: brokers,
@@ -140,6 +145,7 @@ impl Placer {
                 flush: ask.flush,
             });
         }
+
         Ok(segments)
     }
 }

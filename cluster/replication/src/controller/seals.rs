@@ -300,6 +300,7 @@ impl UnplannedSeal {
             replicas: record.map_or(1, |record| record.replication_factor(topic)),
             spread: spread(id),
         };
+
         let waited = self.sealing.wait();
         let effects = self.sealing.tick(view, now);
         if self.sealing.wait() == Wait::Unverified && waited != Wait::Unverified {
@@ -309,6 +310,7 @@ impl UnplannedSeal {
                  those that have responded restarted without a clean shutdown"
             );
         }
+
         for effect in effects {
             match effect {
                 SealingEffect::Fence { to } => {
@@ -336,6 +338,7 @@ impl UnplannedSeal {
                 }
             }
         }
+
         self.note_stuck(outside.image, outside.live, now);
         self.commit(outside.image, id, (outside.flush)(topic), now, work);
     }
@@ -354,6 +357,7 @@ impl UnplannedSeal {
         if self.proposing {
             return;
         }
+
         let segment = self.sealing.segment();
         let is_same = |decided: &&mut PendingDecision| {
             let before = &decided.decision;
@@ -373,6 +377,7 @@ impl UnplannedSeal {
                 digests: BTreeMap::new(),
             }),
         };
+
         let next = &decided.decision.next;
         for member in &next.replicas {
             if let Some(load) = outside.healthy.get_mut(member) {
@@ -380,6 +385,7 @@ impl UnplannedSeal {
                 load.leads += u32::from(*member == next.leader);
             }
         }
+
         if decided.decision.end == segment.base {
             return;
         }
@@ -415,6 +421,7 @@ impl UnplannedSeal {
         let Some((complete, tail)) = decided.agreed(image, id, segment, now) else {
             return;
         };
+
         let decision = &decided.decision;
         let answers = decision.answers.iter().map(|answer| Answer {
             member: answer.member,
@@ -441,11 +448,13 @@ impl UnplannedSeal {
                 flush,
             },
         };
+
         if decided.lossy {
             work.recoveries.push(commit)
         } else {
             work.commits.push(commit)
         }
+
         // The machine decides again if the proposal has no effect.
         self.decided = None;
         self.proposing = true;
@@ -501,6 +510,7 @@ impl PendingDecision {
         if !is_whole && now < self.since.saturating_add(DIGEST_WAIT) {
             return None;
         }
+
         let mut groups: BTreeMap<u128, Vec<Member>> = BTreeMap::new();
         for (member, digest) in &self.digests {
             groups.entry(digest.digest).or_default().push(*member);
@@ -514,6 +524,7 @@ impl PendingDecision {
                 "segment replicas have diverged; keeping the largest group with matching digests"
             );
         }
+
         let largest = groups.into_values().rev().max_by_key(Vec::len)?;
         if largest.len() < segment.min_insync {
             return None;

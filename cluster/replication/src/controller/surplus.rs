@@ -44,10 +44,12 @@ impl Surplus {
             return Vec::new();
         }
         self.looked = now;
+
         if !image.has_same_brokers(&self.seen) {
             self.pending = image.partitions().map(|(id, ..)| id).collect();
         }
         self.seen = Arc::clone(image);
+
         let mut copies = Vec::new();
         let mut changes = Vec::new();
         // A partition stays pending until a check finds nothing to do, because a proposal may be
@@ -58,6 +60,7 @@ impl Surplus {
             let Some((topic, record)) = found.zip(image.partition(partition)) else {
                 return false;
             };
+
             let surplus = record.segments.iter().filter_map(|segment| {
                 Some(SurplusCopy {
                     partition,
@@ -66,6 +69,7 @@ impl Surplus {
                 })
             });
             copies.extend(surplus.take(CHANGES_MAX.saturating_sub(before)));
+
             if before < CHANGES_MAX
                 && record.reassigned_from().is_some()
                 && image.is_as_assigned(record)
@@ -73,8 +77,10 @@ impl Surplus {
                 let action = AssignmentAction::Finish;
                 changes.push(AssignmentChange { partition, action });
             }
+
             before >= CHANGES_MAX || copies.len() + changes.len() > before
         });
+
         let release = (!copies.is_empty()).then_some(Command::ReleaseCopies { copies });
         let finish = (!changes.is_empty()).then_some(Command::AlterAssignments { changes });
         release.into_iter().chain(finish).collect()

@@ -39,6 +39,7 @@ impl Suspects {
         now: Duration,
     ) -> bool {
         self.nodes.retain(|id, _| image.brokers.contains_key(id));
+
         let mut has_news = false;
         for broker in image.brokers.values() {
             // Nothing is left to report about a fenced gateway, and there may be many.
@@ -54,6 +55,7 @@ impl Suspects {
                 *known = fresh;
                 continue;
             }
+
             if attempts == 0 {
                 known.refused = None;
             } else if attempts != known.attempts {
@@ -62,6 +64,7 @@ impl Suspects {
             }
             known.attempts = attempts;
         }
+
         has_news
     }
 

@@ -199,6 +199,7 @@ impl Term {
         let broker = image.brokers.get(&member.broker);
         let current =
             broker.filter(|broker| broker.incarnation == member.incarnation && !broker.lost);
+
         // The heartbeat counts even for an unknown incarnation, which may be newer than the image.
         self.liveness.heartbeat(member, now);
         self.judge.hear(member, now);
@@ -207,6 +208,7 @@ impl Term {
         } else {
             self.ready.remove(&member)
         };
+
         self.reports.remove(&member);
         for suspect in &heartbeat.refused {
             let ago = Duration::from_millis(u64::from(suspect.ago_ms));
@@ -216,6 +218,7 @@ impl Term {
             };
             self.report(suspect.member, member.broker, report);
         }
+
         let rolls = current.map(|_| self.moves.take_rolls(member.broker, now));
         HeartbeatAnswer {
             image: image.version,
@@ -248,10 +251,12 @@ impl Term {
                 self.liveness.refused(member);
             }
         }
+
         self.reports.retain(|_, reports| {
             reports.retain(|_, report| now < report.reported.saturating_add(REPORT_TTL));
             !reports.is_empty()
         });
+
         for (member, reports) in &self.reports {
             let heard = self.liveness.heard(*member);
             let since = reports.values();
@@ -284,6 +289,7 @@ impl Term {
             return Vec::new();
         }
         self.judge_at = next_tick(now, SAMPLE_INTERVAL);
+
         let image = self.census.image();
         let mut changes = self.judge.sample(image, quorum, now);
         if !is_enabled {
@@ -292,6 +298,7 @@ impl Term {
             let sidelined = sidelined.map(|node| Member::new(node.id, node.incarnation));
             changes = sidelined.map(|member| (member, None)).collect();
         }
+
         let mut effects = Vec::new();
         for (member, sideline) in changes {
             if let Entry::Vacant(entry) = self.proposed.entry(member) {
@@ -352,6 +359,7 @@ impl Term {
         let image = Arc::clone(self.census.image());
         let registered = registered(&image);
         let mut effects = self.transitions(&registered, now);
+
         let live: BTreeSet<Member> = registered
             .iter()
             .map(|broker| broker.member)
@@ -360,6 +368,7 @@ impl Term {
             // the producer state.
             .filter(|member| !is_stopping(&image, *member))
             .collect();
+
         let mut healthy = self.census.healthy(|member| live.contains(&member));
         self.ready.retain(|member| live.contains(member));
         for (member, load) in &mut healthy {
@@ -367,6 +376,7 @@ impl Term {
                 load.leads = load.leads.saturating_add(UNREADY_LEADS);
             }
         }
+
         let is_overdue =
             |member: &Member| self.liveness.silent_for(*member, now) >= self.timers.away_max;
         let offline = registered
@@ -385,6 +395,7 @@ impl Term {
         let mut commands = self.moves.look(&image, &brokers, now);
         commands.extend(self.surplus.look(&image, now));
         effects.extend(commands.into_iter().map(Effect::Propose));
+
         let mut outside = SealContext {
             image: &image,
             live: &live,
@@ -394,6 +405,7 @@ impl Term {
         };
         let work = self.seals.tick(&mut outside, now);
         effects.extend(asked(&image, work));
+
         effects.extend(self.declare_lost(&image, &live, known, now));
         effects
     }
@@ -418,12 +430,14 @@ impl Term {
         let retry = self.timers.retry;
         self.proposed
             .retain(|_, proposal| proposal.is_open || now < proposal.at.saturating_add(retry));
+
         let mut effects = Vec::new();
         for transition in transitions {
             let (Transition::Fence(member) | Transition::Unfence(member)) = transition;
             if is_stopping(self.census.image(), member) || self.proposed.contains_key(&member) {
                 continue;
             }
+
             self.proposed.insert(member, BrokerProposal::new(now));
             let silent = self.liveness.silent_for(member, now);
             effects.push(Effect::Propose(match transition {
@@ -437,6 +451,7 @@ impl Term {
                 }
             }));
         }
+
         effects
     }
 
@@ -455,6 +470,7 @@ impl Term {
             topic.is_some_and(|topic| (known.unclean)(image, topic))
         };
         let missing = self.seals.missing(image, live, may, now);
+
         let mut effects = Vec::new();
         for member in missing {
             let broker = image.brokers.get(&member.broker);
@@ -462,6 +478,7 @@ impl Term {
             if !is_offline || self.proposed.contains_key(&member) {
                 continue;
             }
+
             if let Some(topic) = waits_for(image, member, known.unclean) {
                 let warned = self.warned.get(&member);
                 if warned.is_none_or(|warned| now >= warned.saturating_add(WARN_AGAIN_AFTER)) {
@@ -472,10 +489,12 @@ impl Term {
                 }
                 continue;
             }
+
             self.proposed.insert(member, BrokerProposal::new(now));
             tracing::error!(%member, "declaring broker lost: offline for too long");
             effects.push(Effect::Propose(Command::DeclareLost { member }));
         }
+
         effects
     }
 }
@@ -536,22 +555,26 @@ fn asked(image: &Image, work: SealWork) -> Vec<Effect> {
             effects.push(Effect::Ask(to, question));
         }
     }
+
     for (to, orders) in work.copies {
         for orders in orders.chunks(COPIES_PER_MESSAGE) {
             effects.push(Effect::Ask(to, SealQuestion::CopyTail(orders.to_vec())));
         }
     }
+
     for (to, questions) in work.digests {
         for questions in questions.chunks(SEGMENTS_PER_MESSAGE) {
             effects.push(Effect::Ask(to, SealQuestion::DigestAt(questions.to_vec())));
         }
     }
+
     let commits = work.commits.chunks(SEALS_PER_COMMAND);
     effects.extend(commits.map(|commits| {
         Effect::Propose(Command::CommitSeal {
             commits: commits.to_vec(),
         })
     }));
+
     let recoveries = work.recoveries.chunks(SEALS_PER_COMMAND);
     effects.extend(recoveries.map(|recoveries| {
         for lossy in recoveries {
@@ -567,5 +590,6 @@ fn asked(image: &Image, work: SealWork) -> Vec<Effect> {
             recoveries: recoveries.to_vec(),
         })
     }));
+
     effects
 }

@@ -51,6 +51,7 @@ impl Host {
             if is_last {
                 return Ok(());
             }
+
             // Epochs increase strictly along a chain. If the segment was compacted before this node
             // learned of its end, the segments that were merged with it are skipped too.
             let merged = merged(record, &last);
@@ -60,6 +61,7 @@ impl Host {
                 // The log is ahead of this image.
                 return Ok(());
             };
+
             let sealed = record.segments.iter().rfind(|sealed| sealed.id == last.id);
             let sealed = sealed.or(merged);
             let ended = segment_end(hosted, record, &last, sealed, next);
@@ -80,6 +82,7 @@ impl Host {
         if record.segments.iter().all(|s| s.compaction.is_none()) {
             return;
         }
+
         let id = hosted.id();
         let log = hosted.log();
         let me = self.me();
@@ -94,6 +97,7 @@ impl Host {
                 Replaced::Outdated => return,
                 Replaced::Segments(old) => old,
             };
+
             let mut others = new.complete.iter().map(|copy| copy.member());
             let has_remote_replica =
                 others.any(|holder| holder.broker != me.broker && is_live(image, holder));
@@ -137,6 +141,7 @@ impl Host {
         let mut next_spec = spec::segment_spec(next, holds_next);
         next_spec.end = None;
         let leads_on = next.leader_member() == me && next.state.is_open();
+
         let held = if last.end.is_none() && last.held {
             if !leads_on {
                 hosted.set_led(None);
@@ -154,6 +159,7 @@ impl Host {
             compacted_from: last.compacted_from,
             held,
         };
+
         let counts_alone = hosted.state.lock().role == Role::Leader(Commit::Own);
         if counts_alone && spec::commit_of(next) == Commit::External {
             // Queued appends are written as soon as the next segment exists, before its state
@@ -171,11 +177,13 @@ impl Host {
             // lacks the records that they accepted.
             self.set_role(hosted, Role::Fenced).await?;
         }
+
         if last.end.is_some() {
             hosted.log().seal_commit(next_spec).await?;
         } else {
             hosted.log().advance(sealed_spec, next_spec).await?;
         }
+
         {
             let mut state = hosted.state.lock();
             (state.replica, state.attached) = (None, false);
@@ -186,6 +194,7 @@ impl Host {
             // once the chain is reconciled.
             hosted.state.lock().synced.insert(last.id);
         }
+
         tracing::debug!(
             partition = %self.partition_name(hosted.id()),
             segment = %last.id,
@@ -225,12 +234,14 @@ impl Host {
             state.attached = false;
             learned.map(|(what, _)| what)
         };
+
         // Without a state machine (R6), the log's end alone decides.
         let what = what.unwrap_or_else(|| at_seal(log.ends().log_end, ended.end));
         if !(leads_on && what == AtSeal::Exact) {
             // Fencing fails the waiting appends with an unknown outcome.
             self.set_role(hosted, Role::Fenced).await?;
         }
+
         // An append that was in flight may have made the log longer than the state machine knows,
         // so only the frozen log shows whether truncation is needed (R33).
         let mut info = log.seal_begin().await?;
@@ -249,6 +260,7 @@ impl Host {
             })?;
             info = log.seal_begin().await?;
         }
+
         let is_whole = info.end == ended.end;
         let is_same = ended
             .digest
@@ -269,6 +281,7 @@ impl Host {
         if synced.is_empty() {
             return;
         }
+
         let here = hosted.log().segments();
         for id in synced {
             let sealed = record.segments.iter().rfind(|segment| segment.id == id);
@@ -306,6 +319,7 @@ pub(super) fn report_clean_end(hosted: &Hosted, record: &PartitionRecord) {
     if (record.segments.front()).is_none_or(|first| first.compaction.is_none()) {
         return;
     }
+
     let log = hosted.log();
     let mut clean_end = Offset::ZERO;
     for (segment, here) in record.segments.iter().zip(log.segments()) {
@@ -316,6 +330,7 @@ pub(super) fn report_clean_end(hosted: &Hosted, record: &PartitionRecord) {
         else {
             break;
         };
+
         clean_end = compaction.clean_end;
         if Some(clean_end) < segment.end {
             break;
@@ -346,6 +361,7 @@ fn segment_end(
     if let Some(merged) = sealed.filter(|sealed| sealed.id != last.id) {
         return end_in(merged, last, ends.log_end);
     }
+
     let is_tiered = sealed.is_none() && last.base < record.tier_end().min(next.base);
     let is_adjacent = next.epoch == last.epoch.next() && next.base < last.base.plus(UNCLEAN_GAP);
     if is_tiered && !is_adjacent {
@@ -360,6 +376,7 @@ fn segment_end(
             digest: None,
         };
     }
+
     // No record precedes the base of a restore, so that base was raised when `last` was sealed empty.
     let is_raised = record
         .restored

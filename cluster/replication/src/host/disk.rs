@@ -89,6 +89,7 @@ impl Host {
         let log = self.log();
         let stall = Duration::from_millis(config.storage.disk_stall_ms);
         let mut monitor = DiskMonitor::new(config.storage.low_space_bytes, stall);
+
         loop {
             let space = env.fs.space(&config.data_dir).ok();
             let metadata = self.metadata().health();
@@ -105,6 +106,7 @@ impl Host {
                 shards: log.activity(),
             };
             let fault = monitor.sample(&sample);
+
             let before = state.borrow().state;
             let mut disk = DiskState { fault, ..before };
             let percent = space
@@ -118,6 +120,7 @@ impl Host {
                 is_suspect: !monitor.is_calm(),
                 is_sluggish: monitor.is_sluggish(),
             });
+
             if fault != before.fault {
                 show(&gauges, fault);
                 match fault {
@@ -129,6 +132,7 @@ impl Host {
                     None => tracing::info!("disk fault has ended: taking partitions again"),
                 }
             }
+
             if !monitor.is_calm() {
                 env.sleep(SAMPLE_INTERVAL).await;
             } else if self.image().brokers.len() > 1 {

@@ -71,6 +71,7 @@ impl Host {
         let image = self.image();
         let me = self.me();
         let healthy = self.inner.placer.healthy();
+
         let mut led: Vec<(PartitionId, SegmentId)> = Vec::new();
         for (id, _, record) in image.partitions() {
             let open = record.active();
@@ -86,6 +87,7 @@ impl Host {
                 led.push((id, open.id));
             }
         }
+
         let host = self.clone();
         let found = !led.is_empty();
         let rolls = led.into_iter().map(move |(id, segment)| {

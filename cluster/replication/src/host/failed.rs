@@ -103,6 +103,7 @@ impl Host {
         if !has_log_failed && hosted.and_then(|hosted| hosted.open_segment()) == Some(open.id) {
             return;
         }
+
         let me = self.me();
         if open.leader_member() == me {
             // A replica that cannot open the segment cannot help to seal it either.
@@ -128,11 +129,13 @@ impl Host {
         let Some(open) = open.filter(|_| is_current(&image, self.me())) else {
             return;
         };
+
         let last = hosted.log().last_segment();
         let is_sealed = last.is_none_or(|last| last.id != open.id);
         if !is_sealed && (open.state != SegmentState::Active || open.replicas.len() == 1) {
             return self.resume(hosted, open.id).await;
         }
+
         // A seal may need this replica's copy, which a disk with a fault cannot take.
         if !self.is_repair_due(hosted) || (!is_sealed && self.has_disk_fault()) {
             self.retry_reconcile_later(id);
@@ -243,6 +246,7 @@ impl Host {
         let Some(hosted) = self.hosted(id).filter(|hosted| hosted.log().has_failed()) else {
             return;
         };
+
         // A replica that has answered the fence must keep what it has reported, and may be the
         // witness of another one.
         let is_fenced = (hosted.state.lock().replica.as_ref()).is_some_and(Replica::is_fenced);
@@ -254,6 +258,7 @@ impl Host {
         if !may_replace || !self.inner.asked.lock().insert((REPLACING, segment)) {
             return;
         }
+
         let host = self.clone();
         let repair = repair.clone();
         self.spawn(REPLACING, async move {
@@ -285,11 +290,13 @@ impl Host {
             if member == self.me() || !is_live(&self.image(), member) {
                 continue;
             }
+
             let leo = repair.fenced_leo(id, segment, member).await;
             let witness = leo.map(|leo| Witness { member, leo });
             let Some(witness) = witness.filter(|witness| witness.covers(&open, log_end)) else {
                 continue;
             };
+
             // Each attempt reads the whole segment.
             self.postpone_repair(hosted);
             if repair
@@ -316,13 +323,16 @@ impl Host {
             let open = self.sealing(id, segment);
             open.is_some_and(|open| witness.covers(&open, log_end))
         };
+
         // The witness may have reported a loss of its own before it answered.
         self.metadata().barrier().await?;
         if !is_covered() {
             return Ok(());
         }
+
         self.report_loss(id, segment).await?;
         self.inner.env.sleep(SEAL_WAIT).await;
+
         // The lock keeps the log open, so that no repair of the sealed segment can have begun.
         let change_guard = hosted.change_lock.lock().await;
         if !is_covered() {
@@ -335,6 +345,7 @@ impl Host {
                 "damaged active segment was moved to the trash, and is copied from another replica"
             );
         }
+
         // The log is then opened as at a start that finds the file missing (R49).
         self.inner.inherited.lock().insert(segment);
         drop(change_guard);

@@ -34,6 +34,7 @@ impl Host {
     ) -> Vec<Result<FenceAnswer, Unfenced>> {
         // The broker must load the `Sealing` image first (R22).
         self.await_image(image).await;
+
         let fences = orders.iter().map(|order| {
             let host = self.clone();
             let order = *order;
@@ -66,6 +67,7 @@ impl Host {
             segment,
             version,
         } = order;
+
         let image = self.image();
         let record = image.partition(id).ok_or(Unfenced::Sealed)?;
         let open = record.active().filter(|open| open.id == segment);
@@ -73,6 +75,7 @@ impl Host {
         if open.version < version {
             return Err(Unfenced::NotYet);
         }
+
         if !open.replicas.contains(&self.me().broker) {
             // The controller has recruited this broker, which starts empty and copies the whole
             // segment (R23).
@@ -82,6 +85,7 @@ impl Host {
             // The start is still opening the partition.
             return Err(Unfenced::NotYet);
         }
+
         // The log may be behind the chain.
         if let Err(error) = self.reconcile(id).await {
             tracing::debug!(
@@ -89,11 +93,13 @@ impl Host {
                 "failed to reconcile partition with metadata before fencing"
             );
         }
+
         let hosted = self.hosted(id).ok_or(Unfenced::NotYet)?;
         let _change_guard = hosted.change_lock.lock().await;
         if hosted.log().has_failed() {
             return Err(Unfenced::Failed);
         }
+
         let fenced = hosted.feed(self, segment, |replica, _| {
             let effects = replica.fence(&image, id);
             (replica.is_fenced(), effects)
@@ -101,6 +107,7 @@ impl Host {
         if fenced != Some(true) {
             return Err(Unfenced::NotYet);
         }
+
         self.fence_log(&hosted, segment).await
     }
 
@@ -167,6 +174,7 @@ impl Host {
         let until = env.now().saturating_add(ANSWER_WAIT);
         let mut results = Vec::with_capacity(work.len());
         let mut work = work.into_iter().peekable();
+
         while work.peek().is_some() {
             let is_late = env.now() >= until;
             let some = work.by_ref().take(AT_ONCE);
@@ -183,6 +191,7 @@ impl Host {
                     })
                 })
                 .collect();
+
             for started in started {
                 let Some(started) = started else {
                     results.push(None);
@@ -195,6 +204,7 @@ impl Host {
                 results.push(result.ok().and_then(Result::ok));
             }
         }
+
         results
     }
 
@@ -206,11 +216,13 @@ impl Host {
         } = question;
         let hosted = self.hosted(id)?;
         let _change_guard = hosted.change_lock.lock().await;
+
         // Only a fenced segment has a stable end. A leader's segment may still grow.
         self.answer(id, segment)?;
         if hosted.log().ends().log_end != end {
             return None;
         }
+
         let info = match hosted.log().seal_begin().await {
             Ok(info) => info,
             Err(error) => {
@@ -221,6 +233,7 @@ impl Host {
                 return None;
             }
         };
+
         hosted.state.lock().frozen_for_digest = Some(segment);
         let is_it = info.segment == segment && info.end == end;
         is_it.then_some(DigestOf {
@@ -247,6 +260,7 @@ impl Host {
         let hosted = self.hosted(id).ok_or(NotAppended::NotFollowing)?;
         // The lock keeps this copy from thawing a log that is frozen to end its segment.
         let _change_guard = hosted.change_lock.lock().await;
+
         let may = hosted.feed(self, segment, |replica, _| {
             let epoch = replica.segment().epoch;
             let may = replica.accept_copy(Incoming { epoch, at });
@@ -255,10 +269,12 @@ impl Host {
         if may != Some(true) {
             return Err(NotAppended::NotFollowing);
         }
+
         if hosted.state.lock().frozen_for_digest.take().is_some() {
             // The log was frozen for a digest when the segment seemed complete.
             hosted.log().seal_abort().await;
         }
+
         let append = ReplicaAppend {
             segment,
             at,

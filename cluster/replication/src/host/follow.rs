@@ -46,6 +46,7 @@ impl Host {
         let hosted = self.hosted(id)?;
         let segment = hosted.open_segment()?;
         let needs_producer_state = hosted.log().needs_producer_state();
+
         hosted.feed(self, segment, |replica, _| {
             let follow = replica.follow();
             let follow = follow.filter(|_| replica.segment().state == SegmentState::Active);

@@ -228,6 +228,7 @@ impl Hosted {
             effects.extend(more);
             (output, effects, state.begins_ticking())
         };
+
         if begins_ticking {
             host.add_ticking(self.id);
         }

@@ -56,6 +56,7 @@ impl Host {
             state.seal_timed_out = seal.as_ref().map(|seal| seal.segment);
             seal
         };
+
         tracing::warn!(
             partition = %self.partition_name(id), asks = seal.is_some(),
             "planned segment seal timed out"
@@ -75,6 +76,7 @@ impl Host {
             partition = %self.partition_name(id), %member,
             "in-sync replica has stopped acknowledging records"
         );
+
         let (segment, replicas) = {
             let state = hosted.state.lock();
             let Some(replica) = &state.replica else {
@@ -89,6 +91,7 @@ impl Host {
         {
             return;
         }
+
         let host = self.clone();
         self.spawn("replace replica", async move {
             // The ISR shrinks first, and the seal must not block that change.
@@ -194,6 +197,7 @@ impl Host {
         let Some(hosted) = self.hosted(id) else {
             return;
         };
+
         if let Some(segment) = hosted.open_segment() {
             hosted.feed(self, segment, |replica, now| {
                 let isr = replica.segment().isr.iter().copied();
@@ -206,6 +210,7 @@ impl Host {
                     has_fault(member) && sound >= sound_needed(image, member.broker, min_insync)
                 };
                 let unwanted = isr.filter(|member| *member != self.me()).find(is_unwanted);
+
                 let Some(leader) = replica.leader_mut() else {
                     return ((), Vec::new());
                 };

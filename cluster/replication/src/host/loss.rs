@@ -60,6 +60,7 @@ impl Host {
         let Some(open) = inherited else {
             return Ok(log.open_partition_with(spec, options).await?);
         };
+
         options.on_loss = match open.replicas.len() {
             1 => OnLoss::Reject,
             _ => OnLoss::RejectMissing,
@@ -73,6 +74,7 @@ impl Host {
             && open.leader_incarnation.0.saturating_add(1) == me.incarnation.0;
         options.is_intact = options.is_in_sync
             && (open.flush != SegmentFlush::Always || (self.inner.is_intact && led_last));
+
         // Without an entry in the ISR or the ELR, an unclean recovery leaves a larger gap.
         let mut skips_reserved = options.is_in_sync && !options.is_intact;
         let partition = match log.open_partition_with(spec.clone(), options).await {
@@ -98,6 +100,7 @@ impl Host {
             }
             opened => opened?,
         };
+
         if skips_reserved && let Err(error) = self.skip_reserved(&partition, open).await {
             log.close_partition(partition.id()).await?;
             return Err(error);

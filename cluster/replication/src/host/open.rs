@@ -27,6 +27,7 @@ impl Host {
         let Some(topic) = image.topic_by_id(id.topic) else {
             return Ok(None);
         };
+
         let recruited = self.is_recruited(id, record);
         let settings = self.settings_of(topic, record);
         let me = self.me();
@@ -37,6 +38,7 @@ impl Host {
                 log.delete_files_after(self.inner.policies.delete_delay(topic));
                 log.keep_parity(self.inner.policies.is_compacted(topic));
                 log.set_tiered(topic.is_tiered());
+
                 let hosted = Arc::new(Hosted::new(log, role, settings));
                 // The log has synced the complete segments that it found, but the last incarnation
                 // may not have reported them as durable.
@@ -59,6 +61,7 @@ impl Host {
                     );
                 }
                 self.mark_failed(id, reason);
+
                 let kind = match error {
                     NotOpened::Log(LogError::Io { source, .. }) => source.kind(),
                     NotOpened::Skip(PartitionError::Io(kind)) => kind,

@@ -34,6 +34,7 @@ impl Party for LocalParty {
                             *outcome = report.ok_or(Unfenced::Failed);
                         }
                     }
+
                     let answers = orders.iter().zip(outcomes);
                     let answers = answers.map(|(order, outcome)| Fenced {
                         segment: order.segment,

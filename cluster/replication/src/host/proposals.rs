@@ -94,6 +94,7 @@ impl Host {
     pub(super) fn start_proposing(&self) {
         let host = self.clone();
         self.spawn("alter isr", async move { host.propose_isr().await });
+
         let host = self.clone();
         let stuck = async move {
             let queue = &host.proposals().stuck;
@@ -104,6 +105,7 @@ impl Host {
             host.propose_all(queue, command).await;
         };
         self.spawn("begin seal", stuck);
+
         let host = self.clone();
         let evict = async move {
             let queue = &host.proposals().evict;
@@ -111,6 +113,7 @@ impl Host {
                 .await;
         };
         self.spawn("evict replica", evict);
+
         let host = self.clone();
         let add = async move {
             let queue = &host.proposals().add;
@@ -118,6 +121,7 @@ impl Host {
                 .await;
         };
         self.spawn("add complete", add);
+
         let host = self.clone();
         let durable = async move {
             let queue = &host.proposals().durable;
@@ -125,6 +129,7 @@ impl Host {
                 .await;
         };
         self.spawn("mark durable", durable);
+
         let host = self.clone();
         let corrupt = async move {
             let queue = &host.proposals().corrupt;
@@ -132,6 +137,7 @@ impl Host {
                 .await;
         };
         self.spawn("mark corrupt", corrupt);
+
         let host = self.clone();
         let remove = async move {
             let queue = &host.proposals().remove;
@@ -139,6 +145,7 @@ impl Host {
                 .await;
         };
         self.spawn("remove complete", remove);
+
         let host = self.clone();
         let reserve = async move {
             let command = |reservations| Command::ReserveOffsets { reservations };

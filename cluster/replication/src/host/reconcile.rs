@@ -170,6 +170,7 @@ impl Host {
             }
             return Ok(());
         }
+
         let record = image.partition(id);
         if let Some(record) = record {
             self.set_aside_while_open(id, record).await;
@@ -178,6 +179,7 @@ impl Host {
             self.remove(id).await;
             return Ok(());
         };
+
         let hosted = match self.hosted(id) {
             Some(hosted) => Some(hosted),
             None => self.open(&image, id, record).await?,
@@ -186,6 +188,7 @@ impl Host {
             // `open` has recorded the failure.
             return Ok(());
         };
+
         let _change_guard = hosted.change_lock.lock().await;
         let done = self.take_record(&hosted, &image, record).await;
         match &done {
@@ -270,6 +273,7 @@ impl Host {
             else {
                 return;
             };
+
             let is_known = state.replica.as_ref().map(|replica| replica.segment().id);
             if is_known != Some(open.id) {
                 state.frozen = None;
@@ -280,9 +284,11 @@ impl Host {
                     .flatten();
                 state.attached = state.replica.is_some();
             }
+
             let replica = state.replica.as_mut();
             replica.map(|replica| replica.image(image, id, now))
         };
+
         hosted.tick_if_needed(self);
         hosted.carry_out(self, effects.unwrap_or_default());
     }
@@ -296,6 +302,7 @@ impl Host {
         let Some(open) = record.active() else {
             return Ok(());
         };
+
         let (role, leads) = {
             let state = hosted.state.lock();
             let machine = state.replica.as_ref();
@@ -306,6 +313,7 @@ impl Host {
             let role = spec::role_in(open, self.me(), fenced);
             (role, leads && matches!(role, Role::Leader(_)))
         };
+
         if !leads {
             hosted.set_led(None);
         }
@@ -318,6 +326,7 @@ impl Host {
             }
             set => set?,
         }
+
         hosted.watch_ends(
             leads && role == Role::Leader(mainstem_log::Commit::External),
             self,
@@ -397,6 +406,7 @@ impl Host {
         if gone.is_empty() && record.log_start <= log.ends().log_start {
             return;
         }
+
         let is_deleted = |end| record.tiered_range().is_none() || end <= Some(record.log_start);
         let deleted = gone.iter().filter(|segment| is_deleted(segment.end));
         let ids: Vec<_> = deleted.map(|segment| segment.id).collect();
@@ -404,6 +414,7 @@ impl Host {
         if dropped.is_ok() && ids.len() < gone.len() {
             dropped = log.drop_tiered(record.local_start()).await;
         }
+
         if let Err(error) = dropped {
             tracing::debug!(
                 partition = %self.partition_name(hosted.id()), %error,

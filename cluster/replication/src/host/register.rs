@@ -48,6 +48,7 @@ impl Registration<'_> {
         if self.config.cluster.feature_level_max >= FeatureLevel::V4.0 {
             incarnation_file = incarnation_file.noting_mount();
         }
+
         // The request is repeated with the same id until it has a result, so that it takes effect
         // only once (R1).
         let request = Uuid::from_bytes(self.env.random_uuid());
@@ -68,6 +69,7 @@ impl Registration<'_> {
                 Err(error) => return Err(error.into()),
             }
         };
+
         let claim = incarnation_file.claim(self.metadata.image().brokers.get(&broker));
         incarnation_file.begin(incarnation).await?;
         tracing::info!(incarnation = incarnation.0, "broker registered");
@@ -82,6 +84,7 @@ impl Registration<'_> {
         let Some(configured) = self.config.topic.changed_value_of(MIN_INSYNC_CONFIG) else {
             return Ok(());
         };
+
         // The image is at least as new as the registration.
         while !self
             .metadata
@@ -105,6 +108,7 @@ impl Registration<'_> {
                 Err(error) => return Err(error.into()),
             }
         }
+
         let image = self.metadata.image();
         let cluster = image.broker_configs.get(MIN_INSYNC_CONFIG);
         if cluster != Some(&configured) {

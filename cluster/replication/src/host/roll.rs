@@ -199,6 +199,7 @@ impl Host {
         let mut start = self
             .begin_roll(&hosted, segment, succession, may_move)
             .await?;
+
         // The hook may append to the partition, so it runs before the freeze.
         let _hand_over = match hook.filter(|_| start == RollStart::WouldMove) {
             Some(hook) => {
@@ -211,6 +212,7 @@ impl Host {
         if start == RollStart::Sealed {
             return Ok(());
         }
+
         // The state machine abandons a seal that it has not proposed, and hands a proposed one to
         // the controller.
         let limit = self.inner.timers.freeze_max * 2;
@@ -225,6 +227,7 @@ impl Host {
             }
         };
         let waited = self.inner.env.timeout(limit, over).await;
+
         match hosted.open_segment() {
             Some(open) if open == segment && is_here() => Err(RollError::TooLate),
             _ if waited.is_err() => Err(RollError::TooLate),
@@ -281,11 +284,13 @@ impl Host {
             return Ok(RollStart::Frozen);
         }
         may_freeze(hosted)?;
+
         let next = self.place_next(&image, hosted.id(), open, succession);
         let next = next.ok_or(RollError::NoPlace)?;
         if !may_move && next.leader != self.me() {
             return Ok(RollStart::WouldMove);
         }
+
         let info = match hosted.log().seal_begin().await {
             Ok(info) => info,
             Err(error) => {
@@ -297,6 +302,7 @@ impl Host {
             }
         };
         hosted.state.lock().frozen = Some(PlannedSeal { info, next });
+
         let frozen = hosted.feed(self, segment, |replica, now| {
             let Some(leader) = replica.leader_mut() else {
                 return (Err(RollError::NotLeader), Vec::new());
@@ -328,6 +334,7 @@ impl Host {
         let record = image.partition(id)?;
         let avoid = &succession.avoid;
         let me = self.me();
+
         let mut healthy = self.inner.placer.healthy();
         // Behind a cut the replicas stay, because a new one may be unable to fetch the producer
         // state and the earlier segments. The controller moves the partition if that is safe.
@@ -346,6 +353,7 @@ impl Host {
         if usable(&healthy) >= open.min_insync_count() {
             healthy.retain(|member, _| !avoid.contains(&member.broker));
         }
+
         let prefer: BTreeSet<BrokerId> = open.replicas.iter().copied().collect();
         let ask = Ask {
             replicas: record.replication_factor(topic),
@@ -360,6 +368,7 @@ impl Host {
             spread: spread(id),
         };
         let Placed { replicas, leader } = place(&healthy, &ask)?;
+
         let isr = first_isr(open, &replicas);
         let mut near = isr
             .iter()
@@ -374,6 +383,7 @@ impl Host {
             None => preferred_leader(id, record, &warm).unwrap_or(near.next()?.broker),
         };
         let leader = *isr.iter().find(|member| member.broker == leader)?;
+
         Some(NextSegment {
             id: SegmentId(Uuid::from_bytes(self.inner.env.random_uuid())),
             replicas: replicas.iter().map(|member| member.broker).collect(),
@@ -420,11 +430,13 @@ impl Host {
             version,
             end,
         } = proposal;
+
         // The sealed end must be the frozen end (R28). A proposal may still be queued after its
         // seal was abandoned and the next seal has begun.
         if (planned.info.segment, planned.info.end) != (segment, end) {
             return None;
         }
+
         Some(SealAndOpen {
             partition: id,
             segment,
@@ -444,6 +456,7 @@ impl Host {
             self.schedule_reconcile(id);
             return;
         };
+
         let partition = self.partition_name(id);
         // A seal that is slow to commit is proposed again, and the repeat finds the segment sealed.
         if matches!(error, ApplyError::StaleSegment { .. }) {
@@ -451,6 +464,7 @@ impl Host {
         } else {
             tracing::warn!(%partition, %error, "metadata rejected segment seal");
         }
+
         // A retry may name a different next segment with the same end and version, because only one
         // of the two commands can be applied.
         let Some(hosted) = self.hosted(id) else {
@@ -460,6 +474,7 @@ impl Host {
         let record = image.partition(id).and_then(|record| record.active());
         let open = record.filter(|open| open.id == seal.segment && open.version == seal.version);
         let next = open.and_then(|open| self.place_next(&image, id, open, &Succession::default()));
+
         let mut state = hosted.state.lock();
         let planned = state.frozen.as_mut();
         if let Some((planned, next)) = planned.zip(next)
@@ -468,6 +483,7 @@ impl Host {
             planned.next = next;
         }
         drop(state);
+
         self.schedule_reconcile(id);
     }
 

@@ -32,11 +32,13 @@ impl Host {
         let Some(last) = last.filter(|last| last.held && last.end.is_none()) else {
             return;
         };
+
         let newest_first = record.segments.iter().rev();
         let mut newer = newest_first.take_while(|segment| segment.base > last.base);
         if !newer.any(|segment| segment.base.follows_gap_from(last.base)) {
             return;
         }
+
         let sealed = record.segments.iter().find(|sealed| sealed.id == last.id);
         let (end, bytes) = match sealed.and_then(|segment| Some((segment.end?, segment.bytes))) {
             Some(kept) => kept,
@@ -44,6 +46,7 @@ impl Host {
             // compacted since.
             None => (last.base, 0),
         };
+
         let ends = hosted.log().ends();
         if ends.committed_end > end && self.is_wanted(id, record) {
             drop(change_guard);

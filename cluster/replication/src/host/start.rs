@@ -77,6 +77,7 @@ impl Host {
                 }
             }
         }
+
         self.inner.log.retain_synced_points(&active).await;
         // The local segments of tiered partitions may have been dropped while this node was down.
         self.inner.log.remove_tiered(tiered).await?;
@@ -89,6 +90,7 @@ impl Host {
                 "moved aside stray partitions that metadata does not assign to this broker"
             );
         }
+
         let total = known.len();
         let work = Arc::new(PartitionsToOpen {
             left: parking_lot::Mutex::new(known.into_iter()),
@@ -102,6 +104,7 @@ impl Host {
                 self.inner.env.start("open partitions", open)
             })
             .collect();
+
         let all = async {
             for opener in openers {
                 // A task is dropped only when the runtime stops, and then no caller needs the

@@ -101,6 +101,7 @@ pub fn replica_moves(
             shares.add(topic, *broker, 1);
         }
     }
+
     let short = brokers
         .iter()
         .filter(|broker| image.is_short_of_space(**broker));
@@ -115,6 +116,7 @@ pub fn replica_moves(
         if record.assignment.is_some() || is_copying || is_growing {
             continue;
         }
+
         let after = |from, to| {
             let replicas = replicas.iter();
             replicas.map(move |replica| if *replica == from { to } else { *replica })
@@ -137,6 +139,7 @@ pub fn replica_moves(
             planned.push((id, after(from, to).collect()));
         }
     }
+
     planned
 }
 

@@ -118,6 +118,7 @@ impl DiskMonitor {
         } else {
             self.sluggish.saturating_sub(1)
         };
+
         self.fault
     }
 
@@ -147,6 +148,7 @@ impl DiskMonitor {
         self.shards
             .resize(sample.shards.len(), ShardHistory::default());
         self.metadata.take(sample.metadata);
+
         let mut is_failing = sample.has_failed;
         let mut is_stalled = self.is_metadata_stalled();
         is_failing |= self.file_errors.take(sample.file_errors);
@@ -154,6 +156,7 @@ impl DiskMonitor {
             is_failing |= history.take(now);
             is_stalled |= history.io.iter().any(|io| io.waiting >= self.stall_samples);
         }
+
         // Without a margin, the first records after the fault's end would fill the disk again.
         let needed = match self.fault {
             Some(DiskFault::Full) => self
@@ -166,6 +169,7 @@ impl DiskMonitor {
             || sample
                 .available_bytes
                 .is_some_and(|available| available < needed);
+
         if is_failing {
             Some(DiskFault::Failed)
         } else if is_stalled {

@@ -142,11 +142,13 @@ impl Liveness {
             let silent = now.saturating_sub(session.heard.unwrap_or(session.since));
             silent < self.timeout || registered.contains(&Member::new(*id, session.incarnation))
         });
+
         // An incarnation that has registered since the last tick gets a session.
         for broker in brokers {
             self.session(broker.member, self.looked);
         }
         self.looked = now;
+
         let changed = brokers.iter().filter_map(|broker| {
             let live = self.is_live(broker.member, now);
             let heard = self.heard(broker.member).is_some();

@@ -77,6 +77,7 @@ pub fn place(healthy: &Healthy, ask: &Ask<'_>) -> Option<Placed> {
     if healthy.is_empty() || healthy.len() < ask.min_insync {
         return None;
     }
+
     // Each partition gets a different rotation of the brokers, so that ties do not all go to the
     // first broker.
     let first = ask.spread % count;
@@ -85,6 +86,7 @@ pub fn place(healthy: &Healthy, ask: &Ask<'_>) -> Option<Placed> {
     if has_enough_sound(healthy, ask.min_insync) {
         left.retain(|((_, load), _)| !load.has_disk_fault);
     }
+
     let mut chosen: Vec<((&Member, &Load), u64)> = Vec::new();
     for _ in 0..ask.replicas.max(ask.min_insync).clamp(1, left.len()) {
         let ranked = left.iter().enumerate();
@@ -104,6 +106,7 @@ pub fn place(healthy: &Healthy, ask: &Ask<'_>) -> Option<Placed> {
         })?;
         chosen.push(left.swap_remove(best));
     }
+
     let leader = chosen.iter().min_by_key(|((member, load), order)| {
         (
             ask.leader != Some(member.broker),

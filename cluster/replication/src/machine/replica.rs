@@ -252,6 +252,7 @@ impl Replica {
         if !is_current(image, self.me) && Rule::ACT_ON_CURRENT_IMAGE.holds() {
             return Vec::new();
         }
+
         let sealing = Segment::open(image, partition);
         let sealing = sealing.filter(|segment| {
             segment.id == self.image.id
@@ -262,10 +263,12 @@ impl Replica {
             return Vec::new();
         };
         self.image = sealing;
+
         let is_eligible_only = !self.image.isr.contains(&self.me);
         if is_eligible_only && !Rule::FENCE_STOPS_ELR.holds() {
             return Vec::new();
         }
+
         self.fence.get_or_insert((self.image.version, None));
         if !Rule::FENCE_STOPS_ISR.holds() {
             return Vec::new();
@@ -287,11 +290,13 @@ impl Replica {
                 leo,
             });
         }
+
         let synced = leo == self.ends.log_end;
         let (version, certificate) = self.fence.as_mut()?;
         if !synced && certificate.is_none() {
             return None;
         }
+
         // The certificate never changes (R24).
         let certificate = *certificate.get_or_insert(leo);
         Some(FenceAnswer {

@@ -30,12 +30,14 @@ impl Prober {
         if image.feature_level < FeatureLevel::V5 {
             return;
         }
+
         let host = &self.contact.host;
         let totals = self.peers.received_bytes();
         let mut meter = self.meter.lock();
         let trial = meter.begin_round(&self.probes.lock(), totals);
         let rates = meter.rates();
         drop(meter);
+
         if let Some(peer) = trial {
             let prober = Arc::clone(self);
             host.spawn("trial of a line", async move {
@@ -43,6 +45,7 @@ impl Prober {
                 prober.meter.lock().end_trial(tried);
             });
         }
+
         let Some(rates) = rates else {
             return;
         };

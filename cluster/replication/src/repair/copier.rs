@@ -54,6 +54,7 @@ impl<H: RepairHost> RepairInner<H> {
             let turn = first % sources.len();
             sources.rotate_left(turn);
         }
+
         let mut failed = NotCopied::NoSource;
         let mut copy = None;
         for from in sources {
@@ -108,6 +109,7 @@ impl<H: RepairHost> RepairInner<H> {
             let rest = segment_bytes.saturating_sub(u64::from(number) * CHUNK_BYTES);
             self.fetch_in_slices(place, from, number, rest.min(CHUNK_BYTES))
         };
+
         let mut numbers = missing.into_iter();
         let Some(mut number) = numbers.next() else {
             return Ok(());
@@ -115,6 +117,7 @@ impl<H: RepairHost> RepairInner<H> {
         let mut memory = window::lease(&self.env);
         memory.set(CHUNK_BYTES as usize);
         let mut bytes = chunk(number).await.map_err(asked)?;
+
         loop {
             let count = bytes.len();
             self.copying.take(count).await;
@@ -130,6 +133,7 @@ impl<H: RepairHost> RepairInner<H> {
                 Some(next) => (put.await, Some(chunk(next).await)),
                 None => (put.await, None),
             };
+
             put.map_err(|error| of_source(from, error))?;
             self.metrics.copied_bytes.inc_by(count as u64);
             let (Some(next), Some(fetched)) = (next, fetched) else {

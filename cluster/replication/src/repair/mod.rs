@@ -193,6 +193,7 @@ impl<H: RepairHost> Repair<H> {
         let repair = Self {
             inner: Arc::new(inner),
         };
+
         if let Some(peers) = peers {
             let serving = throttle(env, host, SERVE_RATE_CONFIG, options.serve_rate);
             // The reference is weak, because the peers hold the service and repair holds the peers.
@@ -200,6 +201,7 @@ impl<H: RepairHost> Repair<H> {
             let service = CopyService::new(env, host.clone(), serving, copies);
             peers.serve(Service::COPY, Arc::new(service));
         }
+
         let worker = Worker::new(repair.clone());
         repair.spawn("repair", worker.run());
         Ok(repair)

@@ -130,6 +130,7 @@ impl PartitionView<'_> {
         if held && damage.is_none() && segment.complete.iter().any(is_sound) {
             return None;
         }
+
         let complete = segment.complete.iter().map(|copy| copy.member());
         let complete: Vec<Member> = complete
             .filter(|member| image.is_current(*member))
@@ -143,12 +144,14 @@ impl PartitionView<'_> {
             member: me,
             corrupt: true,
         };
+
         let is_tiered = self.record.is_tiered(segment);
         let is_replica = segment.replicas.contains(&me.broker);
         let is_last = others.is_empty() && !is_tiered;
         let is_wanted = is_replica || self.requested == Some(segment.id);
         let has_sound_parts = matches!(damage, Some(DamageKind::Short | DamageKind::Damaged));
         let is_marked = |entry: &Complete| entry.member() == me && entry.corrupt;
+
         let copy = || {
             RepairStep::Copy(WantedSegment {
                 partition: self.id,
@@ -166,6 +169,7 @@ impl PartitionView<'_> {
                 not_before: Duration::ZERO,
             })
         };
+
         match (held, is_complete) {
             // The log forgets corruption at a restart, and after a repair from parity.
             (true, true) if damage.is_none() && segment.complete.iter().any(is_marked) => {
@@ -206,11 +210,13 @@ impl PartitionView<'_> {
         if self.needs_history {
             return true;
         }
+
         let live = image.live_copies(record, segment).map(|(broker, _)| broker);
         let live: Vec<BrokerId> = live.collect();
         let missing = record
             .replication_factor(self.topic)
             .saturating_sub(live.len());
+
         let open = record.active().into_iter().flat_map(|open| &open.replicas);
         let is_usable = |id: &BrokerId| {
             image
@@ -226,6 +232,7 @@ impl PartitionView<'_> {
                 .any(|holder| image.rack(*holder) == image.rack(*id));
             (!segment.replicas.contains(id), shares_rack, *id)
         });
+
         able.iter().take(missing).any(|id| *id == me)
     }
 

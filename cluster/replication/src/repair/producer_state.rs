@@ -73,12 +73,14 @@ impl<H: RepairHost> Repair<H> {
         let Some(segment) = missing_producer_state(&**inner, id) else {
             return;
         };
+
         let repair = self.clone();
         self.spawn("fetch producer state", async move {
             let inner = &*repair.inner;
             let Some(_fetch_guard) = FetchGuard::take(inner, segment) else {
                 return;
             };
+
             let place = (id, segment);
             if ask_all(inner, place).await == Round::Installed {
                 return;
@@ -87,6 +89,7 @@ impl<H: RepairHost> Repair<H> {
             if inner.host.image().is_restoring() && start_empty_if_lost(inner, place, false).await {
                 return;
             }
+
             // Both sources are asked concurrently, because a store that hangs must not delay the
             // request to a broker that returns.
             tokio::select! {
@@ -111,6 +114,7 @@ async fn keep_asking_brokers<H: RepairHost>(
         if missing_producer_state(inner, id) != Some(segment) {
             return;
         }
+
         rejected_rounds = match ask_all(inner, place).await {
             Round::Installed => return,
             Round::RejectedByAll => rejected_rounds.saturating_add(1),
@@ -119,6 +123,7 @@ async fn keep_asking_brokers<H: RepairHost>(
         if start_empty_if_lost(inner, place, rejected_rounds >= ROUNDS_MAX).await {
             return;
         }
+
         if !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(
                 partition = %inner.host.image().partition_name(id), %segment,
@@ -155,6 +160,7 @@ async fn start_empty_if_lost<H: RepairHost>(
     let Some(log) = inner.host.log(id).filter(|_| is_lost) else {
         return false;
     };
+
     // A restored partition has no producer state to lose.
     if !image.is_restoring() {
         tracing::error!(
@@ -238,6 +244,7 @@ async fn ask_store<H: RepairHost>(
             );
         }
     }
+
     let is_restored = index.is_some();
     if let Some(log) = inner.host.log(id) {
         log.install_exported_producer_state(segment, index).await?;
@@ -269,6 +276,7 @@ async fn ask_all<H: RepairHost>(inner: &RepairInner<H>, place: (PartitionId, Seg
     let Some(record) = image.partition(partition) else {
         return Round::Unanswered;
     };
+
     let mut round = Round::RejectedByAll;
     for broker in producer_state_sources(&image, record, inner.host.me()) {
         match ask_one(inner, broker, place).await {

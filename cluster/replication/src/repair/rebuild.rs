@@ -107,12 +107,14 @@ impl<H: RepairHost> RepairInner<H> {
                 Err(_) => {}
             }
         }
+
         if sources.is_empty() {
             return Err(NotCopied::NoSource);
         }
         if wanted.is_corrupt {
             sources.insert(0, Source::Own);
         }
+
         let rebuild = Rebuild {
             inner: self,
             log,

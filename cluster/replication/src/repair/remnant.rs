@@ -55,12 +55,14 @@ impl<H: RepairHost> RepairInner<H> {
         let (Some(sealed), Some(log)) = (sealed, self.host.log(place.0)) else {
             return;
         };
+
         let topic = image.topic_by_id(place.0.topic);
         let may_be_stored =
             topic.is_some_and(|topic| topic.is_tiered()) && self.tiered_copies.get().is_none();
         if may_be_stored || self.remnants.lock().contains_key(&place) {
             return;
         }
+
         // A failure is logged, and the next attempt to copy the segment leads here again.
         let Ok(remnant) = log.remnant(place.1).await else {
             return;
@@ -118,6 +120,7 @@ impl<H: RepairHost> RepairInner<H> {
             segment: segment.id,
             asked: Asked::Batches { from, bytes_max },
         };
+
         let mut lost_until = segment.end;
         for replica in replicas(&image, segment) {
             match self
@@ -134,6 +137,7 @@ impl<H: RepairHost> RepairInner<H> {
                 },
             }
         }
+
         let next = lost_until.ok_or_else(|| unanswered(segment))?;
         tracing::warn!(
             partition = %image.partition_name(partition), %from, to = %next,

@@ -142,6 +142,7 @@ impl<H: RepairHost> Repair<H> {
                 end: segment.end,
             });
         };
+
         let mut corrupt_ends = Vec::new();
         inner.metrics.remote_reads.inc();
         for (place, source) in sources.into_iter().enumerate() {
@@ -149,6 +150,7 @@ impl<H: RepairHost> Repair<H> {
             if left == 0 {
                 break;
             }
+
             let question = CopyQuestion {
                 partition,
                 segment: segment.id,
@@ -177,6 +179,7 @@ impl<H: RepairHost> Repair<H> {
                 }
             }
         }
+
         let is_listed = segment.complete.iter().any(|copy| copy.member() == me);
         if let Asked::Batches { from, .. } = asked
             && let Some(end) = corrupt_ends.iter().copied().min()
@@ -241,12 +244,14 @@ fn checked(segment: &SegmentRecord, from: Offset, next: Offset, batches: Bytes) 
     let end = segment.end?;
     let epochs = segment.first_epoch()..=segment.epoch;
     let is_compacted = segment.compaction.is_some();
+
     let mut expected: Option<Offset> = None;
     let mut rest = &batches[..];
     while !rest.is_empty() {
         let header = BatchHeader::parse(rest).ok()?;
         let batch = rest.get(..header.size_bytes())?;
         check_stored(batch).ok()?;
+
         let follows = match expected {
             Some(expected) if is_compacted => header.base_offset >= expected,
             Some(expected) => header.base_offset == expected,
@@ -257,9 +262,11 @@ fn checked(segment: &SegmentRecord, from: Offset, next: Offset, batches: Bytes) 
         if !follows || !within || !epochs.contains(&header.leader_epoch) {
             return None;
         }
+
         expected = Some(header.next_offset());
         rest = rest.get(header.size_bytes()..)?;
     }
+
     // There must be at least one batch, because the last batch of a segment reaches the segment's
     // end.
     (expected? == next).then(|| Chunk {

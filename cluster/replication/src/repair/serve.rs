@@ -100,6 +100,7 @@ impl<H: RepairHost> CopyService<H> {
         {
             return Ok(answer.encode());
         }
+
         match question.asked {
             Asked::Tail {
                 from,

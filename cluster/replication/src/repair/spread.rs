@@ -80,6 +80,7 @@ impl<H: RepairHost> Repair<H> {
         let (Some(record), Some(log)) = (image.partition(id), host.log(id)) else {
             return BTreeSet::new();
         };
+
         let whole = log.segments().into_iter();
         let whole = whole.filter(|local| local.held && local.end.is_some());
         let whole: BTreeSet<SegmentId> = whole.map(|local| local.id).collect();
@@ -118,12 +119,14 @@ impl<H: RepairHost> Repair<H> {
         let record = image.partition(id).ok_or(none)?;
         let mut old = record.segments.iter().filter(|s| new.old.contains(&s.id));
         let last = old.next_back().ok_or(none)?;
+
         let mut others = live_holders(&image, last);
         others.retain(|member| *member != me);
         for sealed in old {
             others.retain(|member| is_complete(sealed, *member));
         }
         let need = copies_needed(record.active(), last);
+
         let spec = new.new;
         let question = CopyQuestion {
             partition: id,
@@ -138,6 +141,7 @@ impl<H: RepairHost> Repair<H> {
                 digest: new.digest,
             }),
         };
+
         let (tell, mut told) = mpsc::channel(others.len().max(1));
         for member in others {
             let inner = inner.clone();
@@ -158,6 +162,7 @@ impl<H: RepairHost> Repair<H> {
             });
         }
         drop(tell);
+
         let mut have = vec![me];
         loop {
             let next = told.recv();
@@ -171,6 +176,7 @@ impl<H: RepairHost> Repair<H> {
                 None => break,
             }
         }
+
         match have.len() {
             few if few < need => Err(TooFewCopies { have: few, need }),
             _ => Ok(have),
@@ -188,11 +194,13 @@ impl<H: RepairHost> Repair<H> {
             segment,
             asked: Asked::Forget,
         };
+
         let record = image.partition(partition);
         let replicas = record.into_iter().flat_map(|record| &record.segments);
         let mut others: Vec<_> = replicas.flat_map(|segment| &segment.replicas).collect();
         others.sort_unstable();
         others.dedup();
+
         for broker in others
             .into_iter()
             .copied()
@@ -225,6 +233,7 @@ async fn ask_until_there<H: RepairHost>(
     let mut heard = began;
     let mut rejections = 0;
     let mut pause = PAUSE_MIN;
+
     loop {
         let answer = inner.asker.ask_within(member.broker, question, ANSWER_WAIT);
         let why = match answer.await {
@@ -239,6 +248,7 @@ async fn ask_until_there<H: RepairHost>(
         if let Some(AskError::Call(CallError::Rejected { .. }) | AskError::Other) = why {
             rejections += 1;
         }
+
         let now = inner.env.now();
         let is_over = now - began > LIMIT || now - heard > PATIENCE || rejections >= REJECTIONS_MAX;
         if is_over || !still_holds(&inner.host.image(), question.partition, member, old) {
@@ -251,6 +261,7 @@ async fn ask_until_there<H: RepairHost>(
             );
             return None;
         }
+
         inner.env.sleep(pause).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }

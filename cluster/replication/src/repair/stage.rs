@@ -71,6 +71,7 @@ impl<H: RepairHost> Repair<H> {
         {
             return Err(error);
         }
+
         let known = image.partition(partition);
         let old = known.and_then(|record| replaced_by(record, &order));
         // The local image may be behind.
@@ -81,6 +82,7 @@ impl<H: RepairHost> Repair<H> {
         }) else {
             return Ok(None);
         };
+
         let copying = staged.values().filter(|s| s.is_copying()).count();
         if copying >= COPIES_MAX || staged.len() >= STAGED_MAX {
             return Ok(None);
@@ -94,6 +96,7 @@ impl<H: RepairHost> Repair<H> {
         };
         staged.insert(segment, new);
         drop(staged);
+
         let inner = self.inner.clone();
         self.spawn("stage segment", async move {
             let place = (partition, segment);
@@ -112,6 +115,7 @@ impl<H: RepairHost> Repair<H> {
                 staged.state = state;
             }
         });
+
         Ok(None)
     }
 }
@@ -127,6 +131,7 @@ impl<H: RepairHost> RepairInner<H> {
         let _fetch_guard = FetchGuard::take(self, segment).ok_or(NotCopied::InFlight)?;
         let log = self.host.log(partition).ok_or(NotCopied::NotOpen)?;
         let from = order.by.broker;
+
         let facts = |position| Asked::Facts { position };
         let facts = self.asker.whole(from, place, facts).await;
         let facts = facts.map_err(|error| NotCopied::Ask { from, error })?;
@@ -141,6 +146,7 @@ impl<H: RepairHost> RepairInner<H> {
             is_before && *id != segment && !is_named
         })
         .await;
+
         let begun = log.begin_replacement(spec(segment, order), order.digest, facts);
         let mut copy = begun.await.map_err(|error| of_source(from, error))?;
         self.take_missing(place, from, &mut copy).await?;

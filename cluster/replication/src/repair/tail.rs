@@ -93,6 +93,7 @@ async fn copy<H: RepairHost>(inner: &RepairInner<H>, order: CopyOrder) -> Result
     if log.needs_producer_state() {
         producer_state::fetch_for_tail(inner, from.broker, (partition, segment)).await?;
     }
+
     loop {
         let at = log.ends().log_end;
         let asked = Asked::Tail {
@@ -112,6 +113,7 @@ async fn copy<H: RepairHost>(inner: &RepairInner<H>, order: CopyOrder) -> Result
         if batches.is_empty() {
             return Ok(());
         }
+
         let mut memory = window::lease(&inner.env);
         memory.set(batches.len());
         let bytes = batches.len() as u64;

@@ -33,6 +33,7 @@ impl<H: RepairHost> Repair<H> {
         let Some(segment) = found.filter(is_surplus) else {
             return false;
         };
+
         let is_tiered = record.is_tiered(segment);
         let discards_nothing = segment.end <= Some(segment.base.max(record.log_start))
             || image
@@ -47,6 +48,7 @@ impl<H: RepairHost> Repair<H> {
         if discards_nothing || image.feature_level < FeatureLevel::V3 {
             return true;
         }
+
         let others = image.live_copies(record, segment);
         let others = others.filter(|(broker, durable)| *durable && *broker != copy.broker);
         for (holder, _) in others.collect::<Vec<_>>() {
@@ -60,6 +62,7 @@ impl<H: RepairHost> Repair<H> {
                 _ => {}
             }
         }
+
         !is_tiered || self.is_sound_in_store(&image, copy).await
     }
 

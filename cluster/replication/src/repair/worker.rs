@@ -164,8 +164,10 @@ impl<H: RepairHost> Worker<H> {
             self.show_missing();
             return;
         };
+
         self.look_for_unlisted(id, record);
         self.report_synced(&image, &log);
+
         let segments = log.segments();
         let sound = BTreeMap::new();
         let view = PartitionView {
@@ -179,12 +181,14 @@ impl<H: RepairHost> Worker<H> {
             segments: &segments,
             damaged: self.damaged.get(&id).unwrap_or(&sound),
         };
+
         for sealed in view.undated() {
             log.tell_max_timestamp(sealed.id, sealed.max_timestamp);
         }
         for copy in view.newly_corrupt() {
             host.mark_corrupt(copy);
         }
+
         let steps = view.steps();
         let mut wanted = Vec::new();
         for step in steps {
@@ -220,6 +224,7 @@ impl<H: RepairHost> Worker<H> {
                 }
             }
         }
+
         if !wanted.is_empty() {
             self.wanted.insert(id, wanted);
         }
@@ -296,6 +301,7 @@ impl<H: RepairHost> Worker<H> {
         let Some(synced) = self.synced.get_mut(&id) else {
             return;
         };
+
         let me = host.me();
         let record = image.partition(id);
         let here = log.segments();
@@ -309,6 +315,7 @@ impl<H: RepairHost> Worker<H> {
             let Some(sealed) = sealed.filter(|_| is_held) else {
                 return false;
             };
+
             let copy = SegmentCopy::of(image, id, sealed, me);
             match sealed.complete.iter().find(|copy| copy.member() == me) {
                 Some(known) if known.durable && !known.corrupt => {
@@ -320,6 +327,7 @@ impl<H: RepairHost> Worker<H> {
             }
             true
         });
+
         if synced.is_empty() {
             self.synced.remove(&id);
         }
@@ -350,6 +358,7 @@ impl<H: RepairHost> Worker<H> {
         if self.running.len() >= self.copies_max() {
             return None;
         }
+
         let waiting = self.wanted.values().flatten();
         let waiting = waiting.filter(|wanted| !self.running.contains(&wanted.segment));
         waiting.map(|wanted| self.due(wanted)).min()
@@ -402,6 +411,7 @@ impl<H: RepairHost> Worker<H> {
         if looked {
             self.looked_at.insert(segment);
         }
+
         let metrics = &self.repair.inner.metrics;
         let image = self.repair.inner.host.image();
         match result {
@@ -422,6 +432,7 @@ impl<H: RepairHost> Worker<H> {
                     "failed to repair segment replica; retrying"
                 );
                 metrics.failed.inc();
+
                 let failed = self.failed.entry(segment).or_insert(RetryState {
                     times: 0,
                     again: Duration::ZERO,
@@ -461,6 +472,7 @@ async fn obtain<H: RepairHost>(
         }
         return (Box::pin(inner.rebuild(wanted)).await, false);
     }
+
     let mut result = inner.copy_segment(wanted, times as usize).await;
     let mut looked = false;
     if looks && let Err(NotCopied::NoSource | NotCopied::Ask { .. }) = &result {
@@ -473,6 +485,7 @@ async fn obtain<H: RepairHost>(
     if let Err(NotCopied::NoSource | NotCopied::Bad { .. }) = &result {
         result = Box::pin(inner.rebuild(wanted)).await;
     }
+
     let place = (wanted.partition, wanted.segment);
     match &result {
         Err(NotCopied::NoSource | NotCopied::NoIndex | NotCopied::Incomplete { .. }) => {

@@ -180,9 +180,11 @@ impl Streams {
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };
+
         let changed = replicas.watch();
         let leaders = Arc::new(Leaders::new(env, replicas, options, &metrics));
         peers.serve(Service::REPLICATION, leaders.clone());
+
         let mut followers = Followers {
             env: env.clone(),
             peers: peers.clone(),
@@ -199,6 +201,7 @@ impl Streams {
                 followers.changed(&ids);
             }
         });
+
         Ok(streams)
     }
 

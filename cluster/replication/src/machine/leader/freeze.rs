@@ -109,6 +109,7 @@ impl Leader {
             }
             return Vec::new();
         };
+
         let mut effects = Vec::new();
         if now >= sent.saturating_add(timers.retry) {
             if !Rule::FROZEN_WHILE_UNKNOWN.holds() {
@@ -118,6 +119,7 @@ impl Leader {
             *sent = now;
             effects.push(LeaderEffect::Seal(*proposal));
         }
+
         if too_long && !freeze.reported {
             freeze.reported = true;
             effects.push(LeaderEffect::FrozenTooLong);

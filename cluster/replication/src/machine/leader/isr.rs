@@ -142,6 +142,7 @@ impl Leader {
         if !is_pending || !ends {
             return Vec::new();
         }
+
         self.pending = None;
         if let Some(rejected) = self.rejected_member(proposal) {
             // The rejected incarnation is forgotten, so that it is not proposed again. A later
@@ -152,6 +153,7 @@ impl Leader {
                 self.followers.remove(&rejected.broker);
             }
         }
+
         self.advance(now)
     }
 
@@ -194,6 +196,7 @@ impl Leader {
             }
             return effects;
         }
+
         let ready = self.followers.iter().map(|(broker, progress)| {
             let member = Member::new(*broker, progress.incarnation);
             (member, self.has_caught_up(member, progress, now))

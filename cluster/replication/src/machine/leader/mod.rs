@@ -291,6 +291,7 @@ impl Leader {
             self.followers.insert(follower.broker, fresh);
             return Ok(false);
         };
+
         if progress.incarnation > follower.incarnation {
             return Err(FollowRejection::StaleIncarnation(progress.incarnation));
         }
@@ -305,6 +306,7 @@ impl Leader {
                 .insert(follower.broker, Progress { leo, ..fresh });
             return Ok(shorter);
         }
+
         if leo > progress.leo {
             progress.leo = leo;
             progress.moved = now;
@@ -316,6 +318,7 @@ impl Leader {
         if progress.leo >= log_end {
             progress.caught_up = now;
         }
+
         self.followers.insert(follower.broker, progress);
         Ok(false)
     }
@@ -382,6 +385,7 @@ impl Leader {
         if self.stopped {
             return Vec::new();
         }
+
         let mut effects = Vec::new();
         let floor = self.counted().into_iter().map(|member| self.leo_of(member));
         let floor = floor.min().unwrap_or(self.hw);
@@ -395,6 +399,7 @@ impl Leader {
             self.hw = floor;
             effects.push(LeaderEffect::Exposed(floor));
         }
+
         effects.extend(self.seal_when_exposed(now));
         effects
     }

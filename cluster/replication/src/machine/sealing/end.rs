@@ -53,6 +53,7 @@ impl Sealing {
         let has_waited = self
             .copying_since
             .is_some_and(|since| now >= since.saturating_add(self.timers.copy_wait));
+
         // The next leader may not reach a sidelined broker, so that broker counts as a holder only
         // if the others are too few, or cannot certify the end.
         let is_in_service = |member: &Member| {
@@ -65,6 +66,7 @@ impl Sealing {
         } else {
             self.held(&live)
         };
+
         let end = match held {
             // No further copy can raise the end.
             Some(held) if Some(held) == longest => held,
@@ -74,6 +76,7 @@ impl Sealing {
             None if has_waited => self.held(&self.leos(|_| true)).ok_or(Wait::Copies)?,
             None | Some(_) => return Err(Wait::Copies),
         };
+
         if self.is_certified(end) {
             return Ok(end);
         }
@@ -151,6 +154,7 @@ impl Sealing {
         {
             return Ok(false);
         }
+
         let longest = |is_eligible: bool| {
             let answers = self.answers.values();
             let answers = answers.filter(|answer| eligible.contains(&answer.member) == is_eligible);
@@ -159,6 +163,7 @@ impl Sealing {
         if longest(false) > longest(true) {
             return Ok(true);
         }
+
         let is_unheard = |member: &Member| {
             segment.replicas.contains(&member.broker) && !self.answers.contains_key(&member.broker)
         };

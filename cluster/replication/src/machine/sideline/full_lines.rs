@@ -78,6 +78,7 @@ impl FullLines {
         self.note_delays(reports.clone(), now);
         self.rates
             .retain(|_, (_, at)| now < *at + 2 * self.patience);
+
         let is_running_broker = |id: &BrokerId| {
             let node = image.brokers.get(id).filter(|_| running.contains(id));
             node.is_some_and(|node| node.roles.broker && super::serves_clients(node))
@@ -86,6 +87,7 @@ impl FullLines {
             let is_recent = delays.is_remembered && now < delays.last_at + REMEMBERED_FOR;
             (is_recent || delays.goes_on(now)) && line.iter().all(is_running_broker)
         });
+
         // A controller behind full lines hears late of the other lines. So it is blamed only once
         // a peer has found no other delay.
         let may_blame =
@@ -95,6 +97,7 @@ impl FullLines {
                 delays.is_full = true;
             }
         }
+
         let full = self.lines.iter().filter(|(_, delays)| delays.is_full);
         full.map(|(line, _)| *line).collect()
     }

@@ -111,6 +111,7 @@ impl Judge {
         if image.feature_level < FeatureLevel::V5 {
             return Vec::new();
         }
+
         for node in self.nodes.values_mut() {
             node.report.take_if(|(_, at)| now >= *at + self.patience);
         }
@@ -118,6 +119,7 @@ impl Judge {
         let running = running.filter(|(_, node)| now < node.heard + self.patience);
         let running = running.map(|(member, _)| member.broker).collect();
         self.update_cuts(image, quorum.controller, &running, now);
+
         let recent = self.recent.keys().chain(self.full_lines.suspects(now));
         let situation = Situation {
             image,
@@ -129,6 +131,7 @@ impl Judge {
         let slow = self.update_slow_disks(image, now);
         let wanted = self.wanted(&situation, &slow, now);
         let mut out = self.update_quarantines(&situation, &wanted, &slow);
+
         // A new controller does not know yet which of the fenced brokers run.
         let own = image.member(quorum.controller);
         let own = own.and_then(|member| self.nodes.get(&member));
@@ -136,6 +139,7 @@ impl Judge {
         if knows_all && !out.is_empty() && !situation.can_spare(&out) {
             out.retain(|id| wanted.contains_key(id));
         }
+
         // Nodes return first, so that the old and the new choice are never out of service together.
         let returning = running
             .difference(&out)
@@ -146,6 +150,7 @@ impl Judge {
         if !returning.is_empty() {
             return returning;
         }
+
         let news = wanted.into_iter().filter(|(id, reason)| {
             // The times of a slow disk differ in each report, so the first ones stay.
             let known = image.sidelined(*id);
@@ -169,6 +174,7 @@ impl Judge {
             let observed = self.nodes.get(&image.member(id)?)?;
             (serves_clients(node) || id == controller).then_some(observed.heard_since)
         };
+
         let mut cuts = BTreeMap::new();
         for report in self.nodes.values().filter_map(Observed::report) {
             let one = report.member.broker;
@@ -183,11 +189,13 @@ impl Judge {
                 cuts.insert(cut, self.cuts.get(&cut).copied().unwrap_or(due));
             }
         }
+
         let reports = self.nodes.values().filter_map(Observed::report);
         let full_lines = self
             .full_lines
             .sample(image, controller, running, reports, now);
         cuts.extend(full_lines.into_iter().map(|line| (line, now)));
+
         self.recent.retain(|_, at| now < *at + REMEMBERED_FOR);
         self.recent.extend(cuts.keys().map(|cut| (*cut, now)));
         self.cuts = cuts;
@@ -222,12 +230,14 @@ impl Judge {
         };
         let slow = slow.iter().filter(|(member, _)| has_lasted(member));
         let slow_nodes = slow.clone().map(|(member, _)| member.broker).collect();
+
         let mut out = situation.explain(&lasting, &slow_nodes);
         let mut wanted = BTreeMap::new();
         for id in &out {
             let peers = cut_from(&lasting, *id);
             wanted.insert(*id, Sideline::Cut { peers });
         }
+
         for (member, evidence) in slow {
             if !out.insert(member.broker) {
                 continue;
@@ -238,6 +248,7 @@ impl Judge {
                 out.remove(&member.broker);
             }
         }
+
         wanted
     }
 

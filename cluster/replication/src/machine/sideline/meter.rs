@@ -43,6 +43,7 @@ impl Meter {
             self.totals.pop_front();
         }
         self.totals.push_back(totals);
+
         if self.remembered == 0 {
             self.until_trial = probes.patience();
             self.tried = None;
@@ -52,11 +53,13 @@ impl Meter {
             self.until_trial = self.until_trial.saturating_sub(1);
         }
         self.tried.take_if(|_| self.until_trial == 0);
+
         if delays.is_empty() {
             self.remembered = self.remembered.saturating_sub(1);
             return None;
         }
         self.remembered = probes.patience();
+
         if self.until_trial > 0 || self.is_trying {
             return None;
         }

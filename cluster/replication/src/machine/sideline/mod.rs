@@ -63,6 +63,7 @@ fn slow_disk<'a>(
         .map(|time| time.unwrap_or(u32::MAX))
         .collect();
     times.sort_unstable();
+
     let peers_sync_ms = *times.get(times.len() / 2)?;
     (peers_sync_ms <= sync_ms / SLOW_FACTOR).then_some(Sideline::SlowDisk {
         sync_ms,

@@ -112,10 +112,12 @@ impl Probes {
             peer.answer.take_if(|_| peer.silent >= self.patience);
             self.peers.insert(node.id, peer);
         }
+
         self.reports.retain(|_, (_, age)| {
             *age += 1;
             *age <= self.patience
         });
+
         // A sidelined node has no real work, so only timed writes show when its disk has recovered.
         let own = image.sidelined(self.me.broker);
         self.suspected = if is_sluggish || own.is_some_and(|reason| !reason.is_cut()) {
@@ -123,6 +125,7 @@ impl Probes {
         } else {
             self.suspected.saturating_sub(1)
         };
+
         if let Some(rounds) = &mut self.timing {
             *rounds += 1;
             let waited = (ROUND * *rounds).as_millis();

@@ -78,6 +78,7 @@ impl Standing {
             (true, false) => rounds,
             (true, true) => rounds.saturating_add(1),
         };
+
         let newest = own.probes.answers().map(|(_, answer)| answer.image).max();
         let (due, rounds) = self.due_image;
         self.due_image = if own.image.version >= due {
@@ -85,6 +86,7 @@ impl Standing {
         } else {
             (due, count(rounds, true))
         };
+
         let cut_off = cut_off(own);
         self.cut_off_rounds = count(self.cut_off_rounds, cut_off.is_some());
         self.unable = if self.is_out_of_service(own) {
@@ -92,6 +94,7 @@ impl Standing {
         } else {
             cut_off.filter(|_| self.cut_off_rounds >= CUT_OFF_ROUNDS)
         };
+
         let symptom = self.symptom(own);
         self.unrelieved_rounds = count(self.unrelieved_rounds, symptom.is_some());
         let mut verdict = Verdict {
@@ -109,6 +112,7 @@ impl Standing {
             let mut open = partitions.filter_map(|(.., record)| record.active());
             verdict.keeps_kafka_clients = open.any(|open| verdict.can_lead(self.me, open));
         }
+
         verdict
     }
 
@@ -164,6 +168,7 @@ fn cut_off(own: &OwnState<'_>) -> Option<Unable> {
     if own.has_lost_controller && answers.any(|(_, answer)| answer.has_controller) {
         return Some(Unable::LeftBehind);
     }
+
     let is_reached = |id: BrokerId| !own.probes.is_stuck(id);
     if own.image.brokers.keys().all(|id| is_reached(*id)) {
         return None;
@@ -172,6 +177,7 @@ fn cut_off(own: &OwnState<'_>) -> Option<Unable> {
     if voters.iter().filter(|id| is_reached(**id)).count() > voters.len() / 2 {
         return None;
     }
+
     // Every MQTT client needs a partition of the internal topics, so these stand for the clients'
     // requests, of which there are none once the clients are sent away.
     let image = own.image;

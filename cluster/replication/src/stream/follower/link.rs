@@ -185,6 +185,7 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
                 }
                 (None, _) => {}
             }
+
             if following.is_some() {
                 self.begin(*id);
             }
@@ -201,6 +202,7 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
         let Some(now) = replicas.following(id) else {
             return self.stall(id, REJECTED_RETRY);
         };
+
         let followed = Followed {
             segment: now.segment,
             epoch: now.epoch,
@@ -217,6 +219,7 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
         };
         self.by_segment.insert(now.segment, id);
         self.followed.insert(id, followed);
+
         if now.needs_producer_state {
             self.without_producer_state.push_back(id);
             return;
@@ -265,12 +268,14 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
         if followed.in_flight > 0 {
             return;
         }
+
         self.session.metrics.resumed.inc();
         let segment = followed.segment;
         let now = self.session.replicas.following(id);
         let Some(now) = now.filter(|now| now.segment == segment) else {
             return self.stall(id, REJECTED_RETRY);
         };
+
         followed.is_broken = false;
         followed.is_resuming = true;
         followed.has_readers = false;
@@ -341,25 +346,30 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
             let answer = FollowerSays::SliceReceived;
             self.sender.send(answer.encode()).await?;
         }
+
         for segments in self.unfollows.chunks(SEGMENTS_MAX) {
             let unfollow = FollowerSays::Unfollow(segments.to_vec());
             self.sender.send(unfollow.encode()).await?;
         }
         self.unfollows.clear();
+
         for follows in self.follows.chunks(SEGMENTS_MAX) {
             let follow = FollowerSays::Follow(follows.to_vec());
             self.sender.send(follow.encode()).await?;
         }
         self.follows.clear();
+
         for readers in self.readers.chunks(SEGMENTS_MAX) {
             let readers = FollowerSays::Readers(readers.to_vec());
             self.sender.send(readers.encode()).await?;
         }
         self.readers.clear();
+
         if let Some(want) = self.want.take() {
             let want = FollowerSays::Want(vec![want]);
             self.sender.send(want.encode()).await?;
         }
+
         while let Some(credit) = self.credit.take(!self.acks.is_empty()) {
             let rest = self.acks.split_off(self.acks.len().min(SEGMENTS_MAX));
             let acks = std::mem::replace(&mut self.acks, rest);

@@ -101,6 +101,7 @@ impl<R: Replicas> Followers<R> {
             leader,
             changed: changed.clone(),
         };
+
         let stopped = stop.clone();
         let work = async move {
             tokio::select! {
@@ -110,6 +111,7 @@ impl<R: Replicas> Followers<R> {
             }
         };
         self.streams.spawn(&self.env, "replication-follower", work);
+
         SessionHandle {
             changed,
             count: 1,

@@ -83,11 +83,13 @@ impl<R: Replicas> Leaders<R> {
             Ok(hello) => hello,
             Err(rejection) => return stream.reject(rejection),
         };
+
         let follower = hello.follower;
         let changed = Arc::new(Moved::default());
         let replaced = CancellationToken::new();
         let _registered = self.register(follower, changed.clone(), replaced.clone());
         tracing::debug!(%follower, "follower opened replication stream");
+
         let inbox = Inbox::new(&hello);
         let (sender, mut receiver) = stream.split();
         let mut sending = Sender::new(self, follower, &inbox, changed);
@@ -99,6 +101,7 @@ impl<R: Replicas> Leaders<R> {
             }
             ended = sending.run(&sender) => Err(ended.to_string()),
         };
+
         match ended {
             Ok(()) => tracing::debug!(%follower, "replication stream from follower closed"),
             Err(why) => tracing::warn!(%follower, why, "replication stream from follower closed"),
@@ -109,6 +112,7 @@ impl<R: Replicas> Leaders<R> {
         let rejection = |code, text: String| Rejection { code, text };
         let hello = FollowerHello::decode(hello)
             .map_err(|error| rejection(MALFORMED, error.to_string()))?;
+
         if hello.follower.broker != from.node {
             return Err(rejection(
                 NOT_YOU,
@@ -130,6 +134,7 @@ impl<R: Replicas> Leaders<R> {
                 "initial flow control credit is zero".to_owned(),
             ));
         }
+
         Ok(hello)
     }
 

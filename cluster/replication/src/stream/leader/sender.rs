@@ -199,6 +199,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
     async fn wait(&mut self, stream: &StreamSender) -> Option<StreamEnd> {
         self.begin_reading();
         self.begin_loading_producer_state();
+
         let env = &self.leaders.env;
         tokio::select! {
             biased;
@@ -279,6 +280,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
         if follow.log_end > log_end {
             return self.reject(follow.segment, FollowRejection::AboveLogEnd(log_end));
         }
+
         self.inbox.begin(follow.segment, id);
         self.next_turn += 1;
         let sent = SentSegment {
@@ -294,6 +296,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
             _subscription: subscription,
         };
         self.sent.insert(id, sent);
+
         if follow.log_end < log_end {
             self.enqueue(id);
         }
@@ -381,6 +384,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
         if let Some(part) = self.producer_state.pop_front() {
             return Some(LeaderSays::ProducerState(part).encode().into());
         }
+
         let room = self.window.room();
         self.is_window_full = room.is_none();
         if let Some(room) = room
@@ -400,6 +404,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
             });
             return Some(frame);
         }
+
         let due = self
             .expose_at
             .is_some_and(|at| self.leaders.env.now() >= at);

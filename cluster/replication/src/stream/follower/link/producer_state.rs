@@ -45,6 +45,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
         if incoming.segment != producer_state.segment {
             return Ok(());
         }
+
         if incoming.bytes.len() + producer_state.bytes.len() > PRODUCER_STATE_BYTES_MAX {
             let name = self.session.replicas.partition_name(incoming.id);
             return Err(StreamError::ProducerStateTooLarge(name));
@@ -53,6 +54,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
         if !producer_state.is_last {
             return Ok(());
         }
+
         let Some(IncomingProducerState { id, bytes, .. }) = self.incoming.take() else {
             return Ok(());
         };
@@ -60,6 +62,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
             self.stall(id, REJECTED_RETRY);
             return Ok(());
         };
+
         self.installing = Some(Box::pin(async move {
             let result = log.install_producer_state(bytes.freeze()).await;
             Installed { id, result }

@@ -69,6 +69,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
             let partition = self.session.replicas.partition_name(id);
             return Err(StreamError::NoBatches { partition, segment });
         };
+
         self.exposed(segment, append.high_watermark);
         let Some(followed) = self.followed.get_mut(&id) else {
             return Ok(());
@@ -82,6 +83,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
             }
             return Ok(());
         }
+
         self.session
             .metrics
             .received
@@ -90,6 +92,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
         // The check runs for each batch, so that the leader knows of the readers before the batch
         // can be committed.
         self.readers.extend(followed.readers_change(replicas));
+
         let taken = replicas
             .append(id, segment, append.at, append.batches)
             .await;

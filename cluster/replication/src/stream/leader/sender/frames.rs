@@ -146,6 +146,7 @@ impl<R: Replicas> Sender<'_, R> {
         let is_long = chunk.bytes >= FileSender::WORTH_BYTES;
         let stored = is_long.then(|| sent.log.fresh_at(sent.next)).flatten();
         let ends = sent.log.ends();
+
         // This check follows the read, because only batches read before the next segment began
         // belong to this segment.
         if !sent.is_open() {
@@ -163,6 +164,7 @@ impl<R: Replicas> Sender<'_, R> {
             self.end(id, FollowRejection::NotLeading);
             return None;
         }
+
         let part = FramePart {
             to: (sent.segment, sent.next, ends.committed_end),
             batches: chunk.batches,
@@ -171,12 +173,14 @@ impl<R: Replicas> Sender<'_, R> {
         sent.next = chunk.next;
         sent.reported_hw = ends.committed_end;
         sent.seen_log_end = ends.log_end;
+
         match sent.place {
             // The backlog queues the segment again once the frame is sent.
             SendQueue::InBacklogFrame => {}
             _ if ends.log_end > sent.next => self.enqueue(id),
             _ => sent.place = SendQueue::Idle,
         }
+
         self.unexposed.remove(&id);
         if self.unexposed.is_empty() {
             self.expose_at = None;

@@ -71,6 +71,7 @@ impl<R: Replicas> Sender<'_, R> {
                 self.reject(segment, FollowRejection::NotLeading);
                 continue;
             };
+
             self.loading = Some(Box::pin(async move {
                 let producer_state = log.producer_state(segment).await;
                 LoadedProducerState {
@@ -108,6 +109,7 @@ impl<R: Replicas> Sender<'_, R> {
                 return self.reject(segment, FollowRejection::NotLeading);
             }
         };
+
         let mut at = 0;
         loop {
             let end = producer_state.len().min(at + FRAME_BYTES);
