@@ -100,9 +100,13 @@ impl Contact {
     /// Returns whether this node has lost the controller, reaches no other node, and leads no
     /// partition that can commit alone.
     pub(crate) fn is_isolated(&self) -> bool {
-        let Some(peers) = self.peers.as_ref().filter(|_| self.has_lost_controller()) else {
+        let Some(peers) = &self.peers else {
             return false;
         };
+        if !self.has_lost_controller() {
+            return false;
+        }
+
         let image = self.host.image();
         let me = self.host.me();
         let mut others = image.brokers.values().filter(|node| !node.roles.gateway);

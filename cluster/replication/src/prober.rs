@@ -108,7 +108,10 @@ impl Prober {
 
         let mut probes = self.probes.lock();
         probes.begin_round(&image, is_sluggish);
-        let timed_file = self.timed_file.as_ref().filter(|_| probes.start_timing());
+        let timed_file = match self.timed_file.as_ref() {
+            Some(path) if probes.start_timing() => Some(path),
+            _ => None,
+        };
         let report = probes.report();
         drop(probes);
         tracing::trace!(?report, "round of probes");

@@ -304,9 +304,10 @@ impl Replication {
         // Between two segments of the same leader, the log queues appends for the next segment, so
         // clients notice nothing.
         let goes_on = |since: LeaderEpoch| {
-            let mut later = record.segments.iter().rev();
-            later
-                .by_ref()
+            record
+                .segments
+                .iter()
+                .rev()
                 .take_while(|segment| segment.epoch >= since)
                 .all(|segment| segment.leader_member() == self.me())
         };

@@ -11,8 +11,9 @@ pub(crate) fn unready_because(image: &Image) -> Option<String> {
         return None;
     }
 
-    let brokers = image.brokers.values();
-    let have = brokers
+    let have = image
+        .brokers
+        .values()
         .filter(|broker| broker.roles.broker && !broker.lost)
         .count();
     let is_stranded = |open: &&SegmentRecord| {
@@ -30,8 +31,12 @@ pub(crate) fn unready_because(image: &Image) -> Option<String> {
         stranded.extend(open);
     }
 
-    let need = stranded.iter().map(|open| open.min_insync_count()).max();
-    let need = need.filter(|_| is_internal || !serves_any)?;
+    if serves_any && !is_internal {
+        return None;
+    }
+
+    let need = stranded.iter().map(|open| open.min_insync_count()).max()?;
+
     let mut awaited = stranded
         .iter()
         .flat_map(|open| &open.lost)

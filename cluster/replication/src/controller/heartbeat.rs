@@ -30,15 +30,16 @@ impl Handler for LivenessService {
         from: &'a PeerIdentity,
         body: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        let answer = Heartbeat::decode(body).map_err(|error| rejection(&error));
-        let answer = answer.map(|heartbeat| {
-            // A node may send heartbeats only for its own broker.
-            if heartbeat.member.broker == from.node {
-                self.0.take_heartbeat(&heartbeat)
-            } else {
-                self.0.empty_answer(Session::Unknown)
-            }
-        });
+        let answer = Heartbeat::decode(body)
+            .map_err(|error| rejection(&error))
+            .map(|heartbeat| {
+                // A node may send heartbeats only for its own broker.
+                if heartbeat.member.broker == from.node {
+                    self.0.take_heartbeat(&heartbeat)
+                } else {
+                    self.0.empty_answer(Session::Unknown)
+                }
+            });
         Box::pin(std::future::ready(answer.map(|answer| answer.encode())))
     }
 }
@@ -188,8 +189,9 @@ impl ControllerInner {
 
     /// Handles a heartbeat on the controller's side, and returns the answer.
     fn take_heartbeat(&self, heartbeat: &Heartbeat) -> HeartbeatAnswer {
-        let answer = self.with_term(|term, now| term.heartbeat(heartbeat, now));
-        let answer = answer.unwrap_or_else(|| self.empty_answer(Session::NotController));
+        let answer = self
+            .with_term(|term, now| term.heartbeat(heartbeat, now))
+            .unwrap_or_else(|| self.empty_answer(Session::NotController));
         if answer.session == Session::Fenced || !heartbeat.refused.is_empty() {
             self.wake.notify_one();
         }

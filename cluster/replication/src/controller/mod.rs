@@ -417,8 +417,10 @@ impl ControllerInner {
     }
 
     fn is_unclean_allowed(&self, image: &Image, topic: &Topic) -> bool {
-        let text = topic.configs.get(UNCLEAN_CONFIG);
-        let text = text.or_else(|| image.dynamic_config(self.parties.me.broker, UNCLEAN_CONFIG));
+        let text = topic
+            .configs
+            .get(UNCLEAN_CONFIG)
+            .or_else(|| image.dynamic_config(self.parties.me.broker, UNCLEAN_CONFIG));
         text.map_or(self.unclean, |text| {
             text.trim().eq_ignore_ascii_case("true")
         })
@@ -448,8 +450,10 @@ impl ControllerInner {
             shown.warned = now;
             let waits = term.seals().waits();
             let image = self.metadata.image();
-            let first = term.seals().partitions().take(NAMED_MAX);
-            let first: Vec<_> = first
+            let first: Vec<_> = term
+                .seals()
+                .partitions()
+                .take(NAMED_MAX)
                 .map(|id| image.partition_name(id).to_string())
                 .collect();
             tracing::warn!(count = left, ?first, ?waits, "partitions have no leader");

@@ -295,9 +295,12 @@ impl Moves {
                 }
             }
 
-            let replicas = placed.replicas.iter().map(|member| member.broker);
-            let replicas = replicas.filter(|_| has_placed_orders(image));
-            self.order(image, id, replicas.collect(), None);
+            let replicas: Vec<BrokerId> = if has_placed_orders(image) {
+                placed.replicas.iter().map(|member| member.broker).collect()
+            } else {
+                Vec::new()
+            };
+            self.order(image, id, replicas, None);
         }
     }
 
@@ -359,10 +362,13 @@ impl Moves {
         replicas: Vec<BrokerId>,
         leader: Option<BrokerId>,
     ) {
-        let open = image
+        if self.ordered.contains_key(&partition) {
+            return;
+        }
+        let Some(open) = image
             .partition(partition)
-            .and_then(|record| record.active());
-        let Some(open) = open.filter(|_| !self.ordered.contains_key(&partition)) else {
+            .and_then(|record| record.active())
+        else {
             return;
         };
 
@@ -510,8 +516,9 @@ impl PlacementTarget<'_> {
             return true;
         }
 
-        let unhealthy = replicas.iter().filter(|id| !self.healthy.contains(id));
-        let mut unhealthy = unhealthy
+        let mut unhealthy = replicas
+            .iter()
+            .filter(|id| !self.healthy.contains(id))
             .filter_map(|id| self.image.brokers.get(id))
             .peekable();
         if unhealthy.peek().is_none() {

@@ -428,7 +428,6 @@ impl UnplannedSeal {
             certificate: answer.certificate,
             leo: answer.leo,
         });
-        let replicas = decision.next.replicas.iter();
         let commit = CommitSeal {
             partition: id,
             segment: segment.id,
@@ -442,7 +441,12 @@ impl UnplannedSeal {
             durable: Vec::new(),
             next: NextSegment {
                 id: decided.next,
-                replicas: replicas.map(|member| member.broker).collect(),
+                replicas: decision
+                    .next
+                    .replicas
+                    .iter()
+                    .map(|member| member.broker)
+                    .collect(),
                 isr: decision.next.replicas.clone(),
                 leader: decision.next.leader,
                 flush,

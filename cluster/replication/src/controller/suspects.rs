@@ -44,7 +44,11 @@ impl Suspects {
         for broker in image.brokers.values() {
             // Nothing is left to report about a fenced gateway, and there may be many.
             let is_over = broker.roles.gateway && broker.fenced;
-            let attempts = attempts(broker.id).filter(|_| !is_over).unwrap_or(0);
+            let attempts = match attempts(broker.id) {
+                Some(attempts) if !is_over => attempts,
+                _ => 0,
+            };
+
             let fresh = ConnectionHistory {
                 incarnation: broker.incarnation,
                 attempts,

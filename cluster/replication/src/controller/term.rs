@@ -259,8 +259,9 @@ impl Term {
 
         for (member, reports) in &self.reports {
             let heard = self.liveness.heard(*member);
-            let since = reports.values();
-            let since = since.filter(|report| heard.is_none_or(|heard| heard < report.refused));
+            let since = reports
+                .values()
+                .filter(|report| heard.is_none_or(|heard| heard < report.refused));
             if since.count() >= REPORTERS_MIN {
                 self.liveness.refused(*member);
             }
@@ -293,10 +294,12 @@ impl Term {
         let image = self.census.image();
         let mut changes = self.judge.sample(image, quorum, now);
         if !is_enabled {
-            let nodes = image.brokers.values();
-            let sidelined = nodes.filter(|node| node.sideline.is_some() && !node.lost);
-            let sidelined = sidelined.map(|node| Member::new(node.id, node.incarnation));
-            changes = sidelined.map(|member| (member, None)).collect();
+            changes = image
+                .brokers
+                .values()
+                .filter(|node| node.sideline.is_some() && !node.lost)
+                .map(|node| (Member::new(node.id, node.incarnation), None))
+                .collect();
         }
 
         let mut effects = Vec::new();
@@ -515,13 +518,15 @@ fn is_stopping(image: &Image, member: Member) -> bool {
 
 /// Returns all nodes that are not lost, in the form that the session tracking needs.
 fn registered(image: &Image) -> Vec<Registered> {
-    let brokers = image.brokers.values();
-    let brokers = brokers.filter(|broker| !broker.lost);
-    let registered = brokers.map(|broker| Registered {
-        member: Member::new(broker.id, broker.incarnation),
-        fenced: broker.fenced,
-    });
-    registered.collect()
+    image
+        .brokers
+        .values()
+        .filter(|broker| !broker.lost)
+        .map(|broker| Registered {
+            member: Member::new(broker.id, broker.incarnation),
+            fenced: broker.fenced,
+        })
+        .collect()
 }
 
 /// Returns a topic that forbids unclean recovery and has the broker in an ISR or ELR, so that the

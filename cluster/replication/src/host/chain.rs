@@ -56,14 +56,20 @@ impl Host {
             // learned of its end, the segments that were merged with it are skipped too.
             let merged = merged(record, &last);
             let passed = merged.map_or(last.epoch, |merged| merged.epoch);
-            let mut later = record.segments.iter();
-            let Some(next) = later.find(|segment| segment.epoch > passed) else {
+            let Some(next) = record
+                .segments
+                .iter()
+                .find(|segment| segment.epoch > passed)
+            else {
                 // The log is ahead of this image.
                 return Ok(());
             };
 
-            let sealed = record.segments.iter().rfind(|sealed| sealed.id == last.id);
-            let sealed = sealed.or(merged);
+            let sealed = record
+                .segments
+                .iter()
+                .rfind(|sealed| sealed.id == last.id)
+                .or(merged);
             let ended = segment_end(hosted, record, &last, sealed, next);
             self.step(hosted, image, &last, sealed, ended, next).await?;
         }
@@ -90,7 +96,8 @@ impl Host {
         for new in record.segments.iter().filter(|s| s.compaction.is_some()) {
             let is_newest = |new| {
                 let now = self.image();
-                (now.partition(id)).is_some_and(|now| now.segments.iter().any(|s| s.id == new))
+                now.partition(id)
+                    .is_some_and(|now| now.segments.iter().any(|s| s.id == new))
             };
             let old = match replaced(&chain, new.id, new.base, new.end, is_newest) {
                 Replaced::Nothing => continue,
@@ -221,8 +228,10 @@ impl Host {
             let attached = state.attached;
             let ends = hosted.ends();
             let now = self.inner.env.now();
-            let replica = state.replica.as_mut();
-            let replica = replica.filter(|replica| replica.segment().id == last.id);
+            let replica = state
+                .replica
+                .as_mut()
+                .filter(|replica| replica.segment().id == last.id);
             let learned = replica.map(|replica| {
                 if attached {
                     // Any records that this call exposes are below the end, or the segment could
@@ -287,9 +296,11 @@ impl Host {
             let sealed = record.segments.iter().rfind(|segment| segment.id == id);
             // A copy that was released or found corrupt since is deleted, or about to be.
             let sealed = sealed.filter(|segment| segment.replicas.contains(&self.me().broker));
-            match sealed.filter(|_| here.iter().any(|local| local.id == id && local.held)) {
-                Some(sealed) => self.report_copy(hosted, image, sealed),
-                None => {
+            match sealed {
+                Some(sealed) if here.iter().any(|local| local.id == id && local.held) => {
+                    self.report_copy(hosted, image, sealed)
+                }
+                _ => {
                     hosted.state.lock().synced.remove(&id);
                 }
             }
@@ -316,18 +327,21 @@ impl Host {
 
 /// Passes to the log the offset up to which compaction has cleaned the chain.
 pub(super) fn report_clean_end(hosted: &Hosted, record: &PartitionRecord) {
-    if (record.segments.front()).is_none_or(|first| first.compaction.is_none()) {
+    if record
+        .segments
+        .front()
+        .is_none_or(|first| first.compaction.is_none())
+    {
         return;
     }
 
     let log = hosted.log();
     let mut clean_end = Offset::ZERO;
     for (segment, here) in record.segments.iter().zip(log.segments()) {
-        let Some(compaction) = segment
-            .compaction
-            .as_ref()
-            .filter(|_| segment.id == here.id)
-        else {
+        if segment.id != here.id {
+            break;
+        }
+        let Some(compaction) = &segment.compaction else {
             break;
         };
 
@@ -383,8 +397,8 @@ fn segment_end(
         .is_some_and(|restored| restored.base == next.base);
     let end = sealed
         .and_then(|sealed| sealed.end)
-        .or(is_raised.then_some(last.base));
-    let end = end.unwrap_or_else(|| end_without_record(hosted, last, next));
+        .or(is_raised.then_some(last.base))
+        .unwrap_or_else(|| end_without_record(hosted, last, next));
     SegmentEnd {
         end,
         chain_end: end,
@@ -427,8 +441,10 @@ fn end_in(merged: &SegmentRecord, last: &SegmentInfo, log_end: Offset) -> Segmen
 fn end_without_record(hosted: &Hosted, last: &SegmentInfo, next: &SegmentRecord) -> Offset {
     let is_alone = {
         let state = hosted.state.lock();
-        let replica = state.replica.as_ref();
-        let replica = replica.filter(|replica| replica.segment().id == last.id);
+        let replica = state
+            .replica
+            .as_ref()
+            .filter(|replica| replica.segment().id == last.id);
         replica.is_some_and(|replica| replica.segment().replicas.len() == 1)
     };
     if is_alone {

@@ -125,8 +125,10 @@ impl Host {
     pub(super) async fn recover(&self, hosted: &Arc<Hosted>) {
         let id = hosted.id();
         let image = self.image();
-        let open = image.partition(id).and_then(|record| record.active());
-        let Some(open) = open.filter(|_| is_current(&image, self.me())) else {
+        if !is_current(&image, self.me()) {
+            return;
+        }
+        let Some(open) = image.partition(id).and_then(|record| record.active()) else {
             return;
         };
 
@@ -179,8 +181,8 @@ impl Host {
     /// Returns whether the pause after the log's failure is over. After a failed fsync it never is,
     /// because only a restart of the node may touch those files again.
     fn is_repair_due(&self, hosted: &Hosted) -> bool {
-        let repair_at = hosted.state.lock().repair_at;
-        let repair_at = repair_at.unwrap_or_else(|| self.postpone_repair(hosted));
+        let scheduled_at = hosted.state.lock().repair_at;
+        let repair_at = scheduled_at.unwrap_or_else(|| self.postpone_repair(hosted));
         let shards = self.log().health();
         self.inner.env.now() >= repair_at && shards.iter().all(|shard| shard.failure.is_none())
     }
@@ -249,7 +251,12 @@ impl Host {
 
         // A replica that has answered the fence must keep what it has reported, and may be the
         // witness of another one.
-        let is_fenced = (hosted.state.lock().replica.as_ref()).is_some_and(Replica::is_fenced);
+        let is_fenced = hosted
+            .state
+            .lock()
+            .replica
+            .as_ref()
+            .is_some_and(Replica::is_fenced);
         let may_replace = !is_fenced
             && hosted.log().last_segment().map(|last| last.id) == Some(segment)
             && self.image().feature_level >= FeatureLevel::V3

@@ -40,9 +40,9 @@ impl Host {
             let order = *order;
             (order.segment, async move { host.fence_one(order).await })
         });
-        let fenced = self.run_until_deadline("fence", fences.collect()).await;
-        let fenced = fenced.into_iter();
-        fenced
+        self.run_until_deadline("fence", fences.collect())
+            .await
+            .into_iter()
             .map(|outcome| outcome.unwrap_or(Err(Unfenced::NotYet)))
             .collect()
     }
@@ -70,8 +70,10 @@ impl Host {
 
         let image = self.image();
         let record = image.partition(id).ok_or(Unfenced::Sealed)?;
-        let open = record.active().filter(|open| open.id == segment);
-        let open = open.ok_or(Unfenced::Sealed)?;
+        let open = record
+            .active()
+            .filter(|open| open.id == segment)
+            .ok_or(Unfenced::Sealed)?;
         if open.version < version {
             return Err(Unfenced::NotYet);
         }
@@ -177,8 +179,9 @@ impl Host {
 
         while work.peek().is_some() {
             let is_late = env.now() >= until;
-            let some = work.by_ref().take(AT_ONCE);
-            let started: Vec<_> = some
+            let started: Vec<_> = work
+                .by_ref()
+                .take(AT_ONCE)
                 .map(|(segment, work)| {
                     let begins = !is_late && self.inner.asked.lock().insert((name, segment));
                     begins.then(|| {

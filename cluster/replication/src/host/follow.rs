@@ -48,9 +48,11 @@ impl Host {
         let needs_producer_state = hosted.log().needs_producer_state();
 
         hosted.feed(self, segment, |replica, _| {
-            let follow = replica.follow();
-            let follow = follow.filter(|_| replica.segment().state == SegmentState::Active);
-            let following = follow.map(|(epoch, _, leo)| Following {
+            if replica.segment().state != SegmentState::Active {
+                return (None, Vec::new());
+            }
+
+            let following = replica.follow().map(|(epoch, _, leo)| Following {
                 segment,
                 epoch,
                 leader: replica.segment().leader,
@@ -172,8 +174,10 @@ impl Host {
     pub(crate) fn high_watermark(&self, id: PartitionId, segment: SegmentId) -> Option<Offset> {
         let hosted = self.hosted(id)?;
         let state = hosted.state.lock();
-        let replica = state.replica.as_ref();
-        let replica = replica.filter(|replica| replica.segment().id == segment)?;
+        let replica = state
+            .replica
+            .as_ref()
+            .filter(|replica| replica.segment().id == segment)?;
         let leader = replica.leader().filter(|leader| !leader.is_stopped())?;
         Some(leader.high_watermark())
     }
@@ -184,8 +188,10 @@ impl Host {
             return false;
         };
         let state = hosted.state.lock();
-        let replica = state.replica.as_ref();
-        let replica = replica.filter(|replica| replica.segment().id == segment);
+        let replica = state
+            .replica
+            .as_ref()
+            .filter(|replica| replica.segment().id == segment);
         let leader = replica.and_then(|replica| replica.leader());
         leader.is_some_and(|leader| leader.isr().contains(&follower))
     }

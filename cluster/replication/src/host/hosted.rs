@@ -215,8 +215,11 @@ impl Hosted {
         let (output, effects, begins_ticking) = {
             let mut state = self.state.lock();
             let attached = state.attached;
-            let replica = state.replica.as_mut();
-            let replica = replica.filter(|replica| replica.segment().id == segment)?;
+            let replica = state
+                .replica
+                .as_mut()
+                .filter(|replica| replica.segment().id == segment)?;
+
             // A detached machine's segment has its final end, and the log's ends belong to a later
             // segment.
             let mut effects = if attached {

@@ -44,15 +44,17 @@ impl Host {
         let id = hosted.id();
         let seal = {
             let mut state = hosted.state.lock();
-            let replica = state.replica.as_ref();
             // With a single replica no other broker can take over, so rejecting the waiting appends
             // would not help.
-            let replica = replica.filter(|replica| replica.segment().replicas.len() > 1);
-            let seal = replica.map(|replica| BeginSeal {
-                partition: id,
-                segment: replica.segment().id,
-                version: replica.segment().version,
-            });
+            let seal = state
+                .replica
+                .as_ref()
+                .filter(|replica| replica.segment().replicas.len() > 1)
+                .map(|replica| BeginSeal {
+                    partition: id,
+                    segment: replica.segment().id,
+                    version: replica.segment().version,
+                });
             state.seal_timed_out = seal.as_ref().map(|seal| seal.segment);
             seal
         };
@@ -217,7 +219,9 @@ impl Host {
                 let mut effects = leader.tick(now, |member| {
                     is_live(image, member) && !is_unwanted(&member)
                 });
-                if let Some(member) = unwanted.filter(|_| leader.may_append()) {
+                if let Some(member) = unwanted
+                    && leader.may_append()
+                {
                     effects.extend(leader.shrink(member, now));
                 }
                 ((), effects)

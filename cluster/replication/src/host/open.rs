@@ -43,8 +43,10 @@ impl Host {
                 // The log has synced the complete segments that it found, but the last incarnation
                 // may not have reported them as durable.
                 let unreported = record.segments.iter().filter(|segment| {
-                    let mut complete = segment.complete.iter();
-                    complete.any(|copy| copy.member() == me && !copy.durable)
+                    segment
+                        .complete
+                        .iter()
+                        .any(|copy| copy.member() == me && !copy.durable)
                 });
                 hosted.state.lock().synced = unreported.map(|segment| segment.id).collect();
                 self.set_aside_at_open(&hosted, record).await;

@@ -35,8 +35,7 @@ impl Party for LocalParty {
                         }
                     }
 
-                    let answers = orders.iter().zip(outcomes);
-                    let answers = answers.map(|(order, outcome)| Fenced {
+                    let answers = orders.iter().zip(outcomes).map(|(order, outcome)| Fenced {
                         segment: order.segment,
                         outcome,
                     });

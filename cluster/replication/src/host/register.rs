@@ -144,7 +144,7 @@ impl Registration<'_> {
                 gateway: false,
             },
             intact: claim.intact,
-            directory_life: claim.directory_life.filter(|_| !is_clean),
+            directory_life: if is_clean { None } else { claim.directory_life },
             request,
         }
     }

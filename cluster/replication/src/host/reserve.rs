@@ -23,10 +23,13 @@ impl Host {
         topic: &Topic,
         record: &PartitionRecord,
     ) {
-        let alone = record.active().filter(|open| open.replicas.len() == 1);
-        let reserved = alone
-            .filter(|_| self.inner.policies.defers_syncs(topic))
-            .map(|open| (open.id, open.reserved_end.unwrap_or(open.base)));
+        let reserved = match record.active() {
+            Some(open) if open.replicas.len() == 1 && self.inner.policies.defers_syncs(topic) => {
+                Some((open.id, open.reserved_end.unwrap_or(open.base)))
+            }
+            _ => None,
+        };
+
         if hosted.state.lock().reserved != reserved {
             hosted.log().defer_syncs(reserved).await;
             hosted.state.lock().reserved = reserved;

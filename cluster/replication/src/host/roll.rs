@@ -201,13 +201,13 @@ impl Host {
             .await?;
 
         // The hook may append to the partition, so it runs before the freeze.
-        let _hand_over = match hook.filter(|_| start == RollStart::WouldMove) {
-            Some(hook) => {
+        let _hand_over = match hook {
+            Some(hook) if start == RollStart::WouldMove => {
                 let hand_over = hook(id).await;
                 start = self.begin_roll(&hosted, segment, succession, true).await?;
                 hand_over
             }
-            None => None,
+            _ => None,
         };
         if start == RollStart::Sealed {
             return Ok(());
@@ -285,8 +285,9 @@ impl Host {
         }
         may_freeze(hosted)?;
 
-        let next = self.place_next(&image, hosted.id(), open, succession);
-        let next = next.ok_or(RollError::NoPlace)?;
+        let next = self
+            .place_next(&image, hosted.id(), open, succession)
+            .ok_or(RollError::NoPlace)?;
         if !may_move && next.leader != self.me() {
             return Ok(RollStart::WouldMove);
         }
@@ -345,10 +346,10 @@ impl Host {
             });
         }
         let usable = |healthy: &Healthy| {
-            let others = healthy
+            healthy
                 .keys()
-                .filter(|member| !avoid.contains(&member.broker));
-            others.count()
+                .filter(|member| !avoid.contains(&member.broker))
+                .count()
         };
         if usable(&healthy) >= open.min_insync_count() {
             healthy.retain(|member, _| !avoid.contains(&member.broker));
@@ -373,8 +374,11 @@ impl Host {
         let mut near = isr
             .iter()
             .filter(|member| !is_cut_between(image, me.broker, member.broker));
-        let warm = near.clone().filter(|member| open.isr.contains(member));
-        let warm: Vec<BrokerId> = warm.map(|member| member.broker).collect();
+        let warm: Vec<BrokerId> = near
+            .clone()
+            .filter(|member| open.isr.contains(member))
+            .map(|member| member.broker)
+            .collect();
         let leader = match succession.leader {
             Some(asked) => warm.contains(&asked).then_some(asked)?,
             // Clients notice nothing if the leader stays.
@@ -537,8 +541,11 @@ fn first_isr(open: &SegmentRecord, replicas: &[Member]) -> Vec<Member> {
 /// that the state machine would reject does not block appends.
 fn may_freeze(hosted: &Hosted) -> Result<(), RollError> {
     let state = hosted.state.lock();
-    let leader = state.replica.as_ref().and_then(|replica| replica.leader());
-    let leader = leader.ok_or(RollError::NotLeader)?;
+    let leader = state
+        .replica
+        .as_ref()
+        .and_then(|replica| replica.leader())
+        .ok_or(RollError::NotLeader)?;
     if !leader.may_append() {
         return Err(FreezeRejection::NotAppending.into());
     }

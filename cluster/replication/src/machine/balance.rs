@@ -90,11 +90,13 @@ pub fn replica_moves(
     brokers: &[BrokerId],
     is_compacted: &dyn Fn(&Topic) -> bool,
 ) -> Vec<(PartitionId, Vec<BrokerId>)> {
-    let topics = image
+    let compacted: BTreeSet<TopicId> = image
         .topics_by_id
         .values()
-        .filter(|topic| is_compacted(topic));
-    let compacted: BTreeSet<TopicId> = topics.map(|topic| topic.id).collect();
+        .filter(|topic| is_compacted(topic))
+        .map(|topic| topic.id)
+        .collect();
+
     let mut shares = Shares::default();
     for (_, topic, _, open) in open_segments(image) {
         for broker in &open.replicas {
@@ -102,10 +104,12 @@ pub fn replica_moves(
         }
     }
 
-    let short = brokers
+    let short: BTreeSet<BrokerId> = brokers
         .iter()
-        .filter(|broker| image.is_short_of_space(**broker));
-    let short: BTreeSet<BrokerId> = short.copied().collect();
+        .filter(|broker| image.is_short_of_space(**broker))
+        .copied()
+        .collect();
+
     let mut planned = Vec::new();
     for (id, topic, record, open) in open_segments(image) {
         let replicas = &open.replicas;
@@ -118,23 +122,25 @@ pub fn replica_moves(
         }
 
         let after = |from, to| {
-            let replicas = replicas.iter();
-            replicas.map(move |replica| if *replica == from { to } else { *replica })
+            replicas
+                .iter()
+                .map(move |replica| if *replica == from { to } else { *replica })
         };
         // The leader stays, so that clients notice nothing, unless it is the only replica or is
         // short of space.
-        let leaving = replicas.iter().copied();
-        let leaving = leaving.filter(|broker| {
+        let leaving = replicas.iter().copied().filter(|broker| {
             *broker != open.leader || replicas.len() == 1 || short.contains(broker)
         });
         let joining = brokers
             .iter()
             .copied()
             .filter(|broker| !replicas.contains(broker) && !short.contains(broker));
-        let moves = leaving.flat_map(|from| joining.clone().map(move |to| (from, to)));
-        let moves = moves.filter(|(from, to)| {
-            racks_of(image, after(*from, *to)) >= racks_of(image, replicas.iter().copied())
-        });
+        let moves = leaving
+            .flat_map(|from| joining.clone().map(move |to| (from, to)))
+            .filter(|(from, to)| {
+                racks_of(image, after(*from, *to)) >= racks_of(image, replicas.iter().copied())
+            });
+
         if let Some((from, to)) = shares.shift(topic, moves, &short) {
             planned.push((id, after(from, to).collect()));
         }

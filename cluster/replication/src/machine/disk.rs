@@ -110,7 +110,8 @@ impl DiskMonitor {
     pub fn sample(&mut self, sample: &Sample) -> Option<DiskFault> {
         let symptom = self.symptom(sample);
         let lasts = self.quarantine.sample(symptom.is_some());
-        self.fault = symptom.or(self.fault).filter(|_| lasts);
+        self.fault = if lasts { symptom.or(self.fault) } else { None };
+
         let shards = self.shards.iter().flat_map(|shard| &shard.io);
         let is_sluggish = shards.chain([&self.metadata]).any(|io| io.is_sluggish);
         self.sluggish = if is_sluggish {

@@ -89,21 +89,23 @@ pub fn place(healthy: &Healthy, ask: &Ask<'_>) -> Option<Placed> {
 
     let mut chosen: Vec<((&Member, &Load), u64)> = Vec::new();
     for _ in 0..ask.replicas.max(ask.min_insync).clamp(1, left.len()) {
-        let ranked = left.iter().enumerate();
-        let (best, _) = ranked.min_by_key(|(_, ((member, load), order))| {
-            let neighbours = chosen
-                .iter()
-                .filter(|((_, other), _)| other.rack == load.rack);
-            (
-                !ask.assigned.contains(&member.broker),
-                ask.leader != Some(member.broker),
-                neighbours.count(),
-                !ask.prefer.contains(&member.broker),
-                load.is_short_of_space,
-                load.replicas,
-                *order,
-            )
-        })?;
+        let (best, _) = left
+            .iter()
+            .enumerate()
+            .min_by_key(|(_, ((member, load), order))| {
+                let neighbours = chosen
+                    .iter()
+                    .filter(|((_, other), _)| other.rack == load.rack);
+                (
+                    !ask.assigned.contains(&member.broker),
+                    ask.leader != Some(member.broker),
+                    neighbours.count(),
+                    !ask.prefer.contains(&member.broker),
+                    load.is_short_of_space,
+                    load.replicas,
+                    *order,
+                )
+            })?;
         chosen.push(left.swap_remove(best));
     }
 
@@ -169,8 +171,9 @@ pub fn preferred_leader(
 /// brokers are healthy. Such a segment rejects acks=all until a replica returns. The leader may not
 /// freeze (R28), so the controller seals (R21) and recruits (R23).
 pub fn is_stranded(segment: &Segment, healthy: &Healthy) -> bool {
-    let live = healthy.keys();
-    let live = live.filter(|member| segment.replicas.contains(&member.broker));
+    let live = healthy
+        .keys()
+        .filter(|member| segment.replicas.contains(&member.broker));
     segment.state == SegmentState::Active
         && live.count() < segment.min_insync
         && healthy.len() >= segment.min_insync

@@ -253,8 +253,7 @@ impl Replica {
             return Vec::new();
         }
 
-        let sealing = Segment::open(image, partition);
-        let sealing = sealing.filter(|segment| {
+        let sealing = Segment::open(image, partition).filter(|segment| {
             segment.id == self.image.id
                 && segment.state == SegmentState::Sealing
                 && segment.version >= self.image.version

@@ -58,8 +58,10 @@ impl Segment {
     }
 
     fn from_record(image: &Image, record: &SegmentRecord) -> Self {
-        let complete = record.complete.iter();
-        let complete = complete.map(|copy| Member::new(copy.broker, copy.incarnation));
+        let complete = record
+            .complete
+            .iter()
+            .map(|copy| Member::new(copy.broker, copy.incarnation));
         Self {
             id: record.id,
             base: record.base,

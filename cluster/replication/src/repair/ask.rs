@@ -55,8 +55,9 @@ impl CopyClient {
         limit: Duration,
     ) -> Result<CopyAnswer, AskError> {
         let peers = self.peers.as_ref().ok_or(AskError::Alone)?;
-        let answer = peers.call_when_free(to, Service::COPY, question.encode(), limit);
-        let answer = answer.await?;
+        let answer = peers
+            .call_when_free(to, Service::COPY, question.encode(), limit)
+            .await?;
         Ok(CopyAnswer::decode(answer)?)
     }
 

@@ -85,9 +85,12 @@ impl<H: RepairHost> RepairInner<H> {
         let copy = match copy {
             Some(copy) => copy,
             None => {
-                let facts = |position| Asked::Facts { position };
-                let facts = self.asker.whole(from, place, facts).await;
-                let facts = facts.map_err(|error| NotCopied::Ask { from, error })?;
+                let ask_facts = |position| Asked::Facts { position };
+                let facts = self
+                    .asker
+                    .whole(from, place, ask_facts)
+                    .await
+                    .map_err(|error| NotCopied::Ask { from, error })?;
                 let begun = log.begin_copy(wanted.segment, wanted.digest(), facts).await;
                 copy.insert(begun.map_err(|error| of_source(from, error))?)
             }

@@ -248,9 +248,10 @@ fn throttle(env: &Env, host: &impl RepairHost, name: &'static str, configured: u
     let host = host.clone();
     Throttle::changing(env, move || {
         let image = host.image();
-        let dynamic = image.dynamic_config(host.me().broker, name);
-        let dynamic = dynamic.and_then(|text| text.trim().parse().ok());
-        dynamic.unwrap_or(configured)
+        image
+            .dynamic_config(host.me().broker, name)
+            .and_then(|text| text.trim().parse().ok())
+            .unwrap_or(configured)
     })
 }
 

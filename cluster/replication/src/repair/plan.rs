@@ -131,13 +131,18 @@ impl PartitionView<'_> {
             return None;
         }
 
-        let complete = segment.complete.iter().map(|copy| copy.member());
-        let complete: Vec<Member> = complete
+        let complete: Vec<Member> = segment
+            .complete
+            .iter()
+            .map(|copy| copy.member())
             .filter(|member| image.is_current(*member))
             .collect();
         let is_complete = complete.contains(&me);
-        let others = complete.iter().map(|member| member.broker);
-        let others: Vec<BrokerId> = others.filter(|broker| *broker != me.broker).collect();
+        let others: Vec<BrokerId> = complete
+            .iter()
+            .map(|member| member.broker)
+            .filter(|broker| *broker != me.broker)
+            .collect();
         let removal = RemoveCopy {
             partition: self.id,
             segment: segment.id,
@@ -211,8 +216,10 @@ impl PartitionView<'_> {
             return true;
         }
 
-        let live = image.live_copies(record, segment).map(|(broker, _)| broker);
-        let live: Vec<BrokerId> = live.collect();
+        let live: Vec<BrokerId> = image
+            .live_copies(record, segment)
+            .map(|(broker, _)| broker)
+            .collect();
         let missing = record
             .replication_factor(self.topic)
             .saturating_sub(live.len());

@@ -157,7 +157,10 @@ async fn start_empty_if_lost<H: RepairHost>(
         last_with_records(record).is_some_and(|sealed| is_gone(sealed) && !record.is_tiered(sealed))
             && !replicas.any(is_offline)
     });
-    let Some(log) = inner.host.log(id).filter(|_| is_lost) else {
+    if !is_lost {
+        return false;
+    }
+    let Some(log) = inner.host.log(id) else {
         return false;
     };
 
@@ -221,10 +224,15 @@ async fn ask_store<H: RepairHost>(
     (id, segment): (PartitionId, SegmentId),
 ) -> Result<(), FetchError> {
     let image = inner.host.image();
-    let record = image.partition(id).filter(|record| follows_tiered(record));
-    let record = record.ok_or(FetchError::NotTiered)?;
-    let open = record.active().filter(|open| open.id == segment);
-    let open = open.ok_or(FetchError::NotTiered)?;
+    let record = image
+        .partition(id)
+        .filter(|record| follows_tiered(record))
+        .ok_or(FetchError::NotTiered)?;
+    let open = record
+        .active()
+        .filter(|open| open.id == segment)
+        .ok_or(FetchError::NotTiered)?;
+
     let partition = image.partition_name(id);
     // After a restore or an unclean recovery, the producers' last batches are lost anyway.
     let mut index = None;

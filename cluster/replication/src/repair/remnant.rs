@@ -26,7 +26,10 @@ pub(super) fn without_copy(
     let record = image.partition(id)?;
     let sealed = record.segments.iter().find(|known| known.id == segment)?;
     let has_copy = record.is_tiered(sealed)
-        || (sealed.complete.iter()).any(|copy| image.is_current(copy.member()));
+        || sealed
+            .complete
+            .iter()
+            .any(|copy| image.is_current(copy.member()));
     (sealed.state == SegmentState::Sealed && !has_copy).then_some(sealed)
 }
 

@@ -130,8 +130,10 @@ impl<H: RepairHost> Repair<H> {
         let inner = &self.inner;
         let image = inner.host.image();
         let me = inner.host.me();
-        let complete = segment.complete.iter().map(|copy| copy.member());
-        let others: Vec<BrokerId> = complete
+        let others: Vec<BrokerId> = segment
+            .complete
+            .iter()
+            .map(|copy| copy.member())
             .filter(|member| image.is_current(*member) && member.broker != me.broker)
             .map(|member| member.broker)
             .collect();

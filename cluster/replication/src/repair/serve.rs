@@ -158,11 +158,13 @@ impl<H: RepairHost> CopyService<H> {
                 if order.by.broker != from {
                     return Err(not_here());
                 }
-                let staged = Repair { inner }.stage(partition, segment, order);
-                let staged = staged.map_err(|error| Rejection {
-                    code: NOT_COPIED,
-                    text: error.to_string(),
-                })?;
+                let staged =
+                    Repair { inner }
+                        .stage(partition, segment, order)
+                        .map_err(|error| Rejection {
+                            code: NOT_COPIED,
+                            text: error.to_string(),
+                        })?;
                 Ok(CopyAnswer::Staged(staged).encode())
             }
             Asked::Verify => {

@@ -81,9 +81,13 @@ impl<H: RepairHost> Repair<H> {
             return BTreeSet::new();
         };
 
-        let whole = log.segments().into_iter();
-        let whole = whole.filter(|local| local.held && local.end.is_some());
-        let whole: BTreeSet<SegmentId> = whole.map(|local| local.id).collect();
+        let whole: BTreeSet<SegmentId> = log
+            .segments()
+            .into_iter()
+            .filter(|local| local.held && local.end.is_some())
+            .map(|local| local.id)
+            .collect();
+
         let open = record.active();
         let replaceable = record.segments.iter().filter(|sealed| {
             let holders = live_holders(&image, sealed);

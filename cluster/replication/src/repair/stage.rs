@@ -76,8 +76,9 @@ impl<H: RepairHost> Repair<H> {
         let old = known.and_then(|record| replaced_by(record, &order));
         // The local image may be behind.
         let Some(old) = old.filter(|old| {
-            let mut old = old.iter();
-            let is_whole = old.all(|sealed| sealed.complete.iter().any(|c| c.member() == me));
+            let is_whole = old
+                .iter()
+                .all(|sealed| sealed.complete.iter().any(|c| c.member() == me));
             is_whole && image.is_current(order.by) && image.version >= order.image
         }) else {
             return Ok(None);
@@ -132,9 +133,13 @@ impl<H: RepairHost> RepairInner<H> {
         let log = self.host.log(partition).ok_or(NotCopied::NotOpen)?;
         let from = order.by.broker;
 
-        let facts = |position| Asked::Facts { position };
-        let facts = self.asker.whole(from, place, facts).await;
-        let facts = facts.map_err(|error| NotCopied::Ask { from, error })?;
+        let ask_facts = |position| Asked::Facts { position };
+        let facts = self
+            .asker
+            .whole(from, place, ask_facts)
+            .await
+            .map_err(|error| NotCopied::Ask { from, error })?;
+
         // The compactor has written this segment, so it is done with its earlier ones. The metadata
         // has rejected each earlier segment that is not listed by this time.
         let image = self.host.image();

@@ -49,8 +49,9 @@ impl<H: RepairHost> Repair<H> {
             return true;
         }
 
-        let others = image.live_copies(record, segment);
-        let others = others.filter(|(broker, durable)| *durable && *broker != copy.broker);
+        let others = image
+            .live_copies(record, segment)
+            .filter(|(broker, durable)| *durable && *broker != copy.broker);
         for (holder, _) in others.collect::<Vec<_>>() {
             match (
                 self.is_sound_at(&image, holder, id, segment).await,

@@ -197,8 +197,10 @@ impl<H: RepairHost> Worker<H> {
                 RepairStep::Copy(new) if self.is_repaired(&new) => {}
                 RepairStep::Copy(mut new) => {
                     if new.is_spare {
-                        let known = before.iter().find(|known| known.segment == new.segment);
-                        let known = known.filter(|known| known.is_spare);
+                        let known = before
+                            .iter()
+                            .find(|known| known.segment == new.segment)
+                            .filter(|known| known.is_spare);
                         new.not_before = known.map_or(spare_at, |known| known.not_before);
                     }
                     wanted.push(new);
@@ -306,13 +308,14 @@ impl<H: RepairHost> Worker<H> {
         let record = image.partition(id);
         let here = log.segments();
         synced.retain(|segment| {
-            let sealed = record.and_then(|record| {
-                let mut segments = record.segments.iter();
-                segments.find(|sealed| sealed.id == *segment)
-            });
+            let sealed = record
+                .and_then(|record| record.segments.iter().find(|sealed| sealed.id == *segment));
             // The segment may have been deleted since, alone or with the partition.
             let is_held = here.iter().any(|local| local.id == *segment && local.held);
-            let Some(sealed) = sealed.filter(|_| is_held) else {
+            if !is_held {
+                return false;
+            }
+            let Some(sealed) = sealed else {
                 return false;
             };
 
@@ -359,9 +362,12 @@ impl<H: RepairHost> Worker<H> {
             return None;
         }
 
-        let waiting = self.wanted.values().flatten();
-        let waiting = waiting.filter(|wanted| !self.running.contains(&wanted.segment));
-        waiting.map(|wanted| self.due(wanted)).min()
+        self.wanted
+            .values()
+            .flatten()
+            .filter(|wanted| !self.running.contains(&wanted.segment))
+            .map(|wanted| self.due(wanted))
+            .min()
     }
 
     /// Begins the copies that are due, starting with the segments that have the fewest copies.

@@ -197,14 +197,18 @@ impl Leader {
             return effects;
         }
 
-        let ready = self.followers.iter().map(|(broker, progress)| {
-            let member = Member::new(*broker, progress.incarnation);
-            (member, self.has_caught_up(member, progress, now))
-        });
-        let ready = ready.filter(|(_, ready)| *ready).map(|(member, _)| member);
+        let caught_up = self
+            .followers
+            .iter()
+            .map(|(broker, progress)| {
+                let member = Member::new(*broker, progress.incarnation);
+                (member, self.has_caught_up(member, progress, now))
+            })
+            .filter(|(_, ready)| *ready)
+            .map(|(member, _)| member);
         // In an idle segment, a dead follower has every record, and would be added again right
         // after its fence. The controller would then never replace that follower.
-        let ready: Vec<Member> = ready.filter(|member| is_live(*member)).collect();
+        let ready: Vec<Member> = caught_up.filter(|member| is_live(*member)).collect();
         let proposed = ready
             .into_iter()
             .find_map(|member| self.expand(member, now));

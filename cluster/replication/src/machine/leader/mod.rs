@@ -387,8 +387,12 @@ impl Leader {
         }
 
         let mut effects = Vec::new();
-        let floor = self.counted().into_iter().map(|member| self.leo_of(member));
-        let floor = floor.min().unwrap_or(self.hw);
+        let floor = self
+            .counted()
+            .into_iter()
+            .map(|member| self.leo_of(member))
+            .min()
+            .unwrap_or(self.hw);
         if self.counts_enough() && floor > self.hw {
             // I-SEAL-6: the leader is a member itself, so the floor is never above its end.
             assert!(

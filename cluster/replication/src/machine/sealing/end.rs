@@ -62,7 +62,11 @@ impl Sealing {
         let can_certify = self.segment.eligible().iter().any(is_in_service);
         let held = if can_certify {
             let in_service = self.held(&self.leos(|answer| is_in_service(&answer.member)));
-            in_service.or(self.held(&live).filter(|_| has_waited))
+            if has_waited {
+                in_service.or(self.held(&live))
+            } else {
+                in_service
+            }
         } else {
             self.held(&live)
         };
@@ -81,8 +85,10 @@ impl Sealing {
             return Ok(end);
         }
         let eligible = self.segment.eligible();
-        let mut answered = self.answers.values();
-        let any = answered.any(|answer| eligible.contains(&answer.member));
+        let any = self
+            .answers
+            .values()
+            .any(|answer| eligible.contains(&answer.member));
         Err(if any { Wait::Copies } else { Wait::Eligible })
     }
 
@@ -156,9 +162,11 @@ impl Sealing {
         }
 
         let longest = |is_eligible: bool| {
-            let answers = self.answers.values();
-            let answers = answers.filter(|answer| eligible.contains(&answer.member) == is_eligible);
-            answers.map(|answer| answer.certificate).max()
+            self.answers
+                .values()
+                .filter(|answer| eligible.contains(&answer.member) == is_eligible)
+                .map(|answer| answer.certificate)
+                .max()
         };
         if longest(false) > longest(true) {
             return Ok(true);

@@ -361,9 +361,11 @@ impl Sealing {
 
     /// Returns the answer with the largest leo, among the members that `counts` accepts.
     fn longest(&self, counts: impl Fn(Member) -> bool) -> Option<FenceAnswer> {
-        let answers = self.answers.values().copied();
-        let answers = answers.filter(|answer| counts(answer.member));
-        answers.max_by_key(|answer| answer.leo)
+        self.answers
+            .values()
+            .copied()
+            .filter(|answer| counts(answer.member))
+            .max_by_key(|answer| answer.leo)
     }
 
     /// Returns whether the seal waits only for damaged logs, one of which can never answer because

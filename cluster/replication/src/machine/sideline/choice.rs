@@ -64,8 +64,11 @@ impl Situation<'_> {
         let takes_all_gateways = gateways.all(|gateway| out.contains(&gateway.id));
         let is_well = |id: &&BrokerId| !slow.contains(id) && image.disk_fault(**id).is_none();
         let newcomers = out.iter().filter(|id| image.sidelined(**id).is_none());
-        let unexplained = self.recent.iter();
-        let unexplained = unexplained.filter(|cut| !cut.iter().any(|id| out.contains(id)));
+        let unexplained = self
+            .recent
+            .iter()
+            .filter(|cut| !cut.iter().any(|id| out.contains(id)));
+
         (
             strands_records,
             out.iter().filter(is_well).count(),
@@ -81,12 +84,17 @@ impl Situation<'_> {
 
     /// Returns the distinct sets of running brokers that hold all records of some open segment.
     fn holders(&self) -> BTreeSet<Nodes> {
-        let partitions = self.image.partitions();
-        let open = partitions.filter_map(|(.., record)| record.active());
+        let open = self
+            .image
+            .partitions()
+            .filter_map(|(.., record)| record.active());
         let holders = open.map(|open| {
-            let eligible = open.isr.iter().chain(&open.elr);
-            let eligible = eligible.map(|member| member.broker);
-            eligible.filter(|id| self.is_up(*id)).collect::<Nodes>()
+            open.isr
+                .iter()
+                .chain(&open.elr)
+                .map(|member| member.broker)
+                .filter(|id| self.is_up(*id))
+                .collect::<Nodes>()
         });
         holders.filter(|holders| !holders.is_empty()).collect()
     }

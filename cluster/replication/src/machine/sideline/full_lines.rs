@@ -80,8 +80,11 @@ impl FullLines {
             .retain(|_, (_, at)| now < *at + 2 * self.patience);
 
         let is_running_broker = |id: &BrokerId| {
-            let node = image.brokers.get(id).filter(|_| running.contains(id));
-            node.is_some_and(|node| node.roles.broker && super::serves_clients(node))
+            running.contains(id)
+                && image
+                    .brokers
+                    .get(id)
+                    .is_some_and(|node| node.roles.broker && super::serves_clients(node))
         };
         self.lines.retain(|line, delays| {
             let is_recent = delays.is_remembered && now < delays.last_at + REMEMBERED_FOR;

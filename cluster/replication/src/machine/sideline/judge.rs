@@ -115,9 +115,12 @@ impl Judge {
         for node in self.nodes.values_mut() {
             node.report.take_if(|(_, at)| now >= *at + self.patience);
         }
-        let running = self.nodes.iter();
-        let running = running.filter(|(_, node)| now < node.heard + self.patience);
-        let running = running.map(|(member, _)| member.broker).collect();
+        let running = self
+            .nodes
+            .iter()
+            .filter(|(_, node)| now < node.heard + self.patience)
+            .map(|(member, _)| member.broker)
+            .collect();
         self.update_cuts(image, quorum.controller, &running, now);
 
         let recent = self.recent.keys().chain(self.full_lines.suspects(now));
@@ -133,18 +136,18 @@ impl Judge {
         let mut out = self.update_quarantines(&situation, &wanted, &slow);
 
         // A new controller does not know yet which of the fenced brokers run.
-        let own = image.member(quorum.controller);
-        let own = own.and_then(|member| self.nodes.get(&member));
+        let own = image
+            .member(quorum.controller)
+            .and_then(|member| self.nodes.get(&member));
         let knows_all = own.is_some_and(|own| now >= own.heard_since + self.patience);
         if knows_all && !out.is_empty() && !situation.can_spare(&out) {
             out.retain(|id| wanted.contains_key(id));
         }
 
         // Nodes return first, so that the old and the new choice are never out of service together.
-        let returning = running
+        let returning: Vec<Change> = running
             .difference(&out)
-            .filter(|id| image.sidelined(**id).is_some());
-        let returning: Vec<Change> = returning
+            .filter(|id| image.sidelined(**id).is_some())
             .filter_map(|id| Some((image.member(*id)?, None)))
             .collect();
         if !returning.is_empty() {
@@ -170,7 +173,10 @@ impl Judge {
         now: Duration,
     ) {
         let heard_since = |id: BrokerId| {
-            let node = image.brokers.get(&id).filter(|_| running.contains(&id))?;
+            if !running.contains(&id) {
+                return None;
+            }
+            let node = image.brokers.get(&id)?;
             let observed = self.nodes.get(&image.member(id)?)?;
             (serves_clients(node) || id == controller).then_some(observed.heard_since)
         };
@@ -222,8 +228,13 @@ impl Judge {
         slow: &BTreeMap<Member, Sideline>,
         now: Duration,
     ) -> BTreeMap<BrokerId, Sideline> {
-        let lasting = self.cuts.iter().filter(|(_, due)| now >= **due);
-        let lasting: Vec<Cut> = lasting.map(|(cut, _)| *cut).collect();
+        let lasting: Vec<Cut> = self
+            .cuts
+            .iter()
+            .filter(|(_, due)| now >= **due)
+            .map(|(cut, _)| *cut)
+            .collect();
+
         let has_lasted = |member: &Member| {
             let since = self.nodes.get(member).and_then(|node| node.slow_since);
             since.is_some_and(|since| now >= since + SLOW_FOR)

@@ -77,7 +77,11 @@ impl Meter {
 
     /// Returns the rates for the controller, which needs them only while probes are delayed.
     pub(crate) fn rates(&self) -> Option<LineRates> {
-        let newest = self.totals.back().filter(|_| self.remembered > 0)?;
+        if self.remembered == 0 {
+            return None;
+        }
+
+        let newest = self.totals.back()?;
         let rate_of = |peer: &BrokerId| {
             let totals = self.totals.iter().filter_map(|totals| totals.get(peer));
             let rounds = totals.clone().zip(totals.skip(1));

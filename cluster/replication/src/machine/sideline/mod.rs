@@ -54,10 +54,15 @@ fn slow_disk<'a>(
     own: &Report,
     report_of: impl Fn(&Broker) -> Option<&'a Report>,
 ) -> Option<Sideline> {
-    let sync_ms = own.sync_ms.filter(|_| own.is_slow)?;
-    let peers = image.brokers.values();
-    let peers = peers.filter(|peer| peer.is_available() && peer.id != own.member.broker);
-    let mut times: Vec<u32> = peers
+    if !own.is_slow {
+        return None;
+    }
+    let sync_ms = own.sync_ms?;
+
+    let mut times: Vec<u32> = image
+        .brokers
+        .values()
+        .filter(|peer| peer.is_available() && peer.id != own.member.broker)
         .filter(|peer| !own.stuck.contains(&peer.id))
         .map(|peer| report_of(peer).and_then(|report| report.sync_ms))
         .map(|time| time.unwrap_or(u32::MAX))

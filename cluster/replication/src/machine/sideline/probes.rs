@@ -227,9 +227,11 @@ impl Probes {
 
     /// Returns the last round's reports of the nodes that cannot reach `controller`.
     pub(crate) fn reports_to_relay(&self, controller: BrokerId) -> impl Iterator<Item = &Report> {
-        let recent = self.reports.values().filter(|(_, age)| *age <= 1);
-        let recent = recent.map(|(report, _)| report);
-        recent.filter(move |report| report.stuck.contains(&controller))
+        self.reports
+            .values()
+            .filter(|(_, age)| *age <= 1)
+            .map(|(report, _)| report)
+            .filter(move |report| report.stuck.contains(&controller))
     }
 
     /// Returns whether no work passes between this node and a peer.

@@ -91,26 +91,37 @@ impl Standing {
         self.cut_off_rounds = count(self.cut_off_rounds, cut_off.is_some());
         self.unable = if self.is_out_of_service(own) {
             Some(Unable::Sidelined)
+        } else if self.cut_off_rounds >= CUT_OFF_ROUNDS {
+            cut_off
         } else {
-            cut_off.filter(|_| self.cut_off_rounds >= CUT_OFF_ROUNDS)
+            None
         };
 
         let symptom = self.symptom(own);
         self.unrelieved_rounds = count(self.unrelieved_rounds, symptom.is_some());
+        let unrelieved = if self.unrelieved_rounds >= UNRELIEVED_ROUNDS {
+            symptom
+        } else {
+            None
+        };
+
         let mut verdict = Verdict {
             unable: self.unable,
-            unrelieved: symptom.filter(|_| self.unrelieved_rounds >= UNRELIEVED_ROUNDS),
+            unrelieved,
             ..Verdict::default()
         };
         if self.unable.is_some() {
-            let answers = own.probes.answers();
-            let companions = answers.filter(|(id, answer)| {
-                !answer.has_controller || own.image.sidelined(*id).is_some()
-            });
-            verdict.companions = companions.map(|(id, _)| id).collect();
-            let partitions = own.image.partitions();
-            let mut open = partitions.filter_map(|(.., record)| record.active());
-            verdict.keeps_kafka_clients = open.any(|open| verdict.can_lead(self.me, open));
+            verdict.companions = own
+                .probes
+                .answers()
+                .filter(|(id, answer)| !answer.has_controller || own.image.sidelined(*id).is_some())
+                .map(|(id, _)| id)
+                .collect();
+            verdict.keeps_kafka_clients = own
+                .image
+                .partitions()
+                .filter_map(|(.., record)| record.active())
+                .any(|open| verdict.can_lead(self.me, open));
         }
 
         verdict
@@ -182,8 +193,10 @@ fn cut_off(own: &OwnState<'_>) -> Option<Unable> {
     // requests, of which there are none once the clients are sent away.
     let image = own.image;
     let has_internal = image.topics_by_id.values().any(|topic| topic.internal);
-    let topics = image.topics_by_id.values();
-    let topics = topics.filter(|topic| topic.internal == has_internal);
+    let topics = image
+        .topics_by_id
+        .values()
+        .filter(|topic| topic.internal == has_internal);
     let records = topics.flat_map(|topic| &topic.partitions);
     let (working, failing): (Vec<_>, Vec<_>) = records
         .filter_map(|record| record.active())

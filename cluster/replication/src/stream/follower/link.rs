@@ -174,8 +174,11 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
     fn look_again(&mut self, ids: &BTreeSet<PartitionId>) {
         for id in ids {
             self.stalled.remove(id);
-            let following = self.session.replicas.following(*id);
-            let following = following.filter(|target| target.leader == self.session.leader);
+            let following = self
+                .session
+                .replicas
+                .following(*id)
+                .filter(|target| target.leader == self.session.leader);
             let before = self.followed.get(id).map(|followed| followed.segment);
             match (before, following) {
                 (Some(before), Some(now)) if before == now.segment => continue,

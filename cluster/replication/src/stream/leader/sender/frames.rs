@@ -111,8 +111,11 @@ impl<R: Replicas> Sender<'_, R> {
         let DiskRead {
             id, turn, chunk, ..
         } = fetched;
-        let sent = self.sent.get_mut(&id);
-        let sent = sent.filter(|sent| sent.turn == turn && sent.place == place)?;
+        let sent = self
+            .sent
+            .get_mut(&id)
+            .filter(|sent| sent.turn == turn && sent.place == place)?;
+
         match chunk {
             Ok(chunk) if chunk.batches.is_empty() => {
                 sent.place = SendQueue::Idle;

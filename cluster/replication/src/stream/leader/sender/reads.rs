@@ -66,10 +66,12 @@ impl<R: Replicas> Sender<'_, R> {
         {
             let id = want.partition;
             let segment = want.segment;
-            let log = self.leaders.replicas.log(id);
-            let Some(log) = log.filter(|_| self.leaders.replicas.leads(id, segment)) else {
-                self.reject(segment, FollowRejection::NotLeading);
-                continue;
+            let log = match self.leaders.replicas.log(id) {
+                Some(log) if self.leaders.replicas.leads(id, segment) => log,
+                _ => {
+                    self.reject(segment, FollowRejection::NotLeading);
+                    continue;
+                }
             };
 
             self.loading = Some(Box::pin(async move {
