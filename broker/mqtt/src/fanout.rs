@@ -61,6 +61,7 @@ impl Round for Plans {
         if omitted.is_some_and(|omitted| !how.core.wants_none_of(how.partition, omitted)) {
             return None;
         }
+
         let mut reached = chunk.next;
         let mut records = 0;
         let mut payloads = Payloads::scattered();
@@ -70,6 +71,7 @@ impl Round for Plans {
                 return ControlFlow::Break(());
             }
             records += 1;
+
             let mut add = |scanned: &Scanned<'_>| {
                 let mut record = MatchedRecord::new(scanned, &mut payloads);
                 sessions.for_each_match(scanned.topic, &mut self.scratch, |subscriber| {
@@ -87,6 +89,7 @@ impl Round for Plans {
             }
             ControlFlow::Continue(())
         });
+
         Some(reached)
     }
 

@@ -76,6 +76,7 @@ impl LeaderAppends {
                     }));
                     continue;
                 }
+
                 let append = if let Some(run) = restore_fence::run_of(item) {
                     fence.release();
                     Box::pin(self.enqueue_restored(&partition, item, chain, run)).await
@@ -91,6 +92,7 @@ impl LeaderAppends {
                 appends.push(append);
             }
         }
+
         if appends.len() < items.len() {
             // The remaining items have not reached the log. QoS 0 publishes follow a leadership
             // that has moved, but do not wait for a leader that accepts no appends.
@@ -175,6 +177,7 @@ impl LeaderAppends {
             }
             Payload::Burst { .. } | Payload::Records(_) => (false, false),
         };
+
         let mut pending = None;
         let mut _turn = None;
         if is_retained || is_birth {
@@ -192,12 +195,14 @@ impl LeaderAppends {
                 Err(_) => return failed(AppendError::NotLeader),
             }
         }
+
         if let Some(guard) = &item.guard
             && let Err(error) = fence.check(guard).await
         {
             if let Some(pending) = pending {
                 pending.cancel();
             }
+
             // A link's next owner gets the message from the remote again.
             let is_of_link = guard.client.starts_with(LINK_CLIENT_PREFIX);
             if error == AppendError::InvalidProducerEpoch && !is_of_link {
@@ -214,6 +219,7 @@ impl LeaderAppends {
             }
             return failed(error);
         }
+
         let follow_up = pending.map(|pending| store_entry(pending, item));
         let mut append = item.append();
         if is_birth {

@@ -136,6 +136,7 @@ impl<T> Trie<T> {
             };
             start = child;
         }
+
         let Scratch { current, next } = scratch;
         current.clear();
         current.push(start);
@@ -158,6 +159,7 @@ impl<T> Trie<T> {
                 return;
             }
         }
+
         for &index in current.iter() {
             let node = &self.nodes[index];
             node.here.for_each(&mut visit);

@@ -182,11 +182,13 @@ impl Dispatcher {
         let deliverer = self.deliverer.clone();
         let core = &deliverer.core;
         let id = self.tail.partition();
+
         // Subscribe before reading the ends, so that no change is missed.
         let _subscription = reader.subscribe_partial(&self.notify);
         // Cache the isolation level by metadata version. Otherwise all partitions of a topic would
         // take the lock of the topic's config.
         let mut known_isolation: Option<(u64, _)> = None;
+
         loop {
             let ends = reader.ends();
             let from = self.tail.done();
@@ -196,14 +198,17 @@ impl Dispatcher {
                 self.tail.learn_gaps(&image, from..ends.committed_end);
                 image.version
             };
+
             known_isolation.take_if(|&mut (at, _)| at != version);
             let resolve = || (version, deliverer.isolation_of(id));
             let (_, isolation) = *known_isolation.get_or_insert_with(resolve);
             let end = self.horizon.advance(&ends, isolation, &self.tail);
+
             if from < end {
                 if self.stop.is_cancelled() {
                     return FollowEnd::Over;
                 }
+
                 let read = Read {
                     from,
                     bytes_max: FOLLOW_READ_BYTES,
@@ -219,11 +224,13 @@ impl Dispatcher {
                     Some((chunk, omitted)) => (Ok(chunk), Some(omitted)),
                     None => (reader.read_isolated(read, isolation).await, None),
                 };
+
                 match self.handle(reader, found, omitted.as_deref()).await {
                     ControlFlow::Break(end) => return end,
                     ControlFlow::Continue(false) => continue,
                     ControlFlow::Continue(true) => {}
                 }
+
                 if self.tail.done() > from {
                     // At the end of the log the dispatcher waits anyway, and need not yield.
                     if self.tail.done() < isolation.end_of(&reader.ends()) {
@@ -231,9 +238,11 @@ impl Dispatcher {
                     }
                     continue;
                 }
+
                 // The read made no progress, which must not become a busy loop.
                 self.tail.set_known_end(from);
             }
+
             match self
                 .stop
                 .run_until_cancelled(reader.more(&self.notify))
@@ -264,11 +273,13 @@ impl Dispatcher {
                     self.deliverer.core.env.sleep(RETRY_PAUSE).await;
                     return ControlFlow::Continue(false);
                 }
+
                 if self.dispatch(&chunk, omitted).await.is_none() {
                     self.deliverer.metrics.partial_reads_repeated.inc();
                     self.needs_omitted = true;
                     return ControlFlow::Continue(false);
                 }
+
                 if omitted.is_some() {
                     self.deliverer.metrics.partial_reads_used.inc();
                 } else {
@@ -315,17 +326,20 @@ impl Dispatcher {
             // A partial chunk that was given up may have announced more.
             tail.begin(chunk.next.max(tail.begun()));
             deliverer.until_granted().await;
+
             let reached = {
                 let image = deliverer.core.image();
                 let scan = deliverer.scan_of(&image, &self.topic_name, tail.partition());
                 self.round.plan(&scan, chunk, omitted, tail.done())?
             };
+
             if self.woken.deliveries >= ROUND_DELIVERIES {
                 let mut all_ran = std::mem::take(&mut self.woken).all_ran;
                 // After the timeout, the queues of the woken connections grow, within their limits.
                 let waiting = deliverer.core.env.timeout(WAKEUP_WAIT, all_ran.recv());
                 let _ = waiting.await;
             }
+
             let image = deliverer.core.image();
             self.woken.deliveries += self.round.hand_over(&image, tail, &self.woken.wakeup);
             tail.finish(reached);

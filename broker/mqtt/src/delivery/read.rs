@@ -144,6 +144,7 @@ impl Deliverer {
         } else {
             &kind.remote
         };
+
         let is_kept = |turn: &ReadTurn<'_>| {
             std::ptr::eq(turn.turns, turns) && turn.reads < TURN_READS_MAX && env.now() < turn.until
         };
@@ -151,11 +152,13 @@ impl Deliverer {
             turn.reads += 1;
             return turn;
         }
+
         self.metrics.catch_up_waiting.inc();
         let waiting = WaitingReadGuard(&self.metrics.catch_up_waiting);
         // The semaphore is never closed.
         let permit = turns.acquire().await.ok();
         drop(waiting);
+
         // Reads from memory never wait, and would otherwise pass the thread only to each other.
         tokio::task::yield_now().await;
         ReadTurn {
@@ -204,6 +207,7 @@ impl Deliverer {
             Ok(reader) => reader,
             Err(reading) => return reading,
         };
+
         let known = self.core.image().version;
         let isolation = self.isolation_of(id);
         let read = Read {
@@ -216,6 +220,7 @@ impl Deliverer {
             Some(labels) => reader.read_matching(labels, read, isolation).await,
             None => reader.read_isolated(read, isolation).await,
         };
+
         match Reading::of(found, from) {
             // The tail can be ahead of the readable end after the replica or the isolation level
             // has changed.

@@ -93,6 +93,7 @@ impl Sketch {
         let Some(mut levels) = Levels::of_chunk(core, id, chunk) else {
             return;
         };
+
         let mut range = from..chunk.next;
         let mut covered = covered.lock();
         if let Some(known) = covered
@@ -108,6 +109,7 @@ impl Sketch {
                 levels.0 = std::array::from_fn(|depth| levels.0[depth] | known.levels.0[depth]);
             }
         }
+
         let summary = Summary { range, levels };
         *covered = Some(Covered { routes, summary });
     }

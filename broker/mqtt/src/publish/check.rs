@@ -193,11 +193,13 @@ impl Publisher {
         let Check::Pending(schema) = &destination.check else {
             return Ok(());
         };
+
         let fit = if schema.is_costly(&publish.payload) {
             Box::pin(self.fit_off_workers(schema.clone(), publish)).await?
         } else {
             schema.fit(&publish.payload)
         };
+
         let check = match (fit, schema.settings().on_invalid) {
             (Ok(index), _)
                 if self.is_empty_message(destination, &publish.payload, publish.retain) =>

@@ -68,6 +68,7 @@ impl Publisher {
             accepted_ms: self.delayed.accepted_ms(&publish.topic, due_ms),
             user: (self.rules.as_ref()).map(|rules| rules.author_of(from.user).clone()),
         };
+
         self.check_fits(&envelope)?;
         self.delayed.accept(&envelope, due_ms, from)
     }

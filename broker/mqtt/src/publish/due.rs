@@ -126,6 +126,7 @@ impl LaneRound<'_> {
                 "the users are not loaded".to_owned(),
             ));
         }
+
         let time = self.publisher.core.env.timeline();
         let now_ms = time.now_ms();
         let (due, earlier) = self.term.next_round(self.lane, &time);
@@ -149,10 +150,12 @@ impl LaneRound<'_> {
                 Err(error) => return Err(error),
             }
         }
+
         // Delete the finished messages before the intent that names them is replaced.
         self.finish(finished).await?;
         let since_ms = earlier.map_or(now_ms, |earlier| earlier.since_ms.min(now_ms));
         self.intend(&mut planned, since_ms).await?;
+
         let (finished, outcome) = Box::pin(self.append_all(planned)).await;
         self.finish(finished).await.and(outcome)
     }
@@ -176,6 +179,7 @@ impl LaneRound<'_> {
         if is_reserved_for_presence(&publisher.core, topic) {
             return Err(Rejection::NotAuthorized.into());
         }
+
         let mut destination = self.authorize(&caller, envelope).await?;
         let earlier =
             earlier.and_then(|intent| Some((*intent.partitions.get(&id)?, intent.since_ms)));
@@ -185,12 +189,14 @@ impl LaneRound<'_> {
             let still = publisher.former_destination(former, topic, None);
             destination = still.unwrap_or(destination);
         }
+
         publisher
             .check_schema(&mut destination, &envelope.client_id, &envelope.publish)
             .await?;
         if envelope.empty_is_tombstone {
             destination.store_empty_as_tombstone();
         }
+
         let Some((former, since_ms)) = earlier else {
             return Ok(Some((destination, None)));
         };
@@ -199,6 +205,7 @@ impl LaneRound<'_> {
             let searched = self.search(former, since_ms, is_moved).await?;
             self.searched.insert((former, is_moved), searched);
         }
+
         let (found, searched_to) = &self.searched[&(former, is_moved)];
         let doubt = (!is_moved).then_some(Doubt {
             since: TimestampMs(since_ms),
@@ -219,6 +226,7 @@ impl LaneRound<'_> {
         let Some(rules) = publisher.rules.as_ref().filter(|_| envelope.user.is_some()) else {
             return publisher.destination(caller, topic, None).await;
         };
+
         loop {
             let rights = rules.compile(caller);
             match publisher.destination(caller, topic, Some(&rights)).await {
@@ -254,6 +262,7 @@ impl LaneRound<'_> {
         if core.image().partition(partition).is_none() {
             return Ok((found, Offset::ZERO));
         }
+
         let unavailable = || {
             let reason = "failed to search for delayed messages";
             publisher.unavailable(partition, &reason)
@@ -268,6 +277,7 @@ impl LaneRound<'_> {
             core.evicted_qos2(partition, since).await
         };
         let offsets = offsets.ok_or_else(unavailable)?;
+
         let session = self.term.session(self.lane);
         let mut from = offsets.start;
         while from < offsets.end {
@@ -317,6 +327,7 @@ impl LaneRound<'_> {
                 break;
             }
         }
+
         let mut finished = Vec::new();
         let mut outcome = Ok(());
         for (Planned { id, envelope, .. }, ticket) in tickets {
@@ -345,6 +356,7 @@ impl LaneRound<'_> {
         let destination = &planned.destination;
         let mut publish = envelope.publish.clone();
         publish.retain &= !destination.is_dead_letter();
+
         let mut to = publisher.partition(destination, &publish.topic)?;
         to.access = to.access.in_chain(Some(chain.clone()));
         let admitted = publisher

@@ -354,6 +354,7 @@ impl Publisher {
         let caller = sender.caller;
         let client_id = &*sender.caller.client_id;
         self.check_publish(&publish)?;
+
         if let Some(meter) = sender.meter {
             let bytes = publish.topic.len() + publish.payload.len();
             let pause = meter.charge(Rate::ProducedBytes, bytes as u64);
@@ -362,6 +363,7 @@ impl Publisher {
                 self.core.env.sleep(pause).await;
             }
         }
+
         let kind = PublishKind::new(publish.qos, publish.retain);
         let rights = self
             .rules
@@ -374,16 +376,19 @@ impl Publisher {
                 (None, None, destination.await?)
             }
         };
+
         self.check_schema(&mut destination, client_id, &publish)
             .await?;
         if sender.empty_is_tombstone {
             destination.store_empty_as_tombstone();
         }
         publish.retain &= !destination.is_dead_letter();
+
         self.core.env.clocks_compared().await;
         let mut partition = self.partition(&destination, &publish.topic)?;
         let chain = order.map(|order| order.admit(&destination.stamp));
         partition.access = partition.access.in_chain(chain.transpose()?);
+
         let user = User {
             principal: caller.principal.clone(),
             id: sender.user_id,
@@ -416,6 +421,7 @@ impl Publisher {
             let append = self.append_of(&publish, &destination, author, identity, Ack::Durable);
             (append?, candidate)
         };
+
         self.report_invalid(&destination, client_id, &publish.topic);
         Ok(Prepared {
             partition: destination.partition_id(&publish.topic),
@@ -596,6 +602,7 @@ impl Publisher {
             login_rights: author.login_rights,
             qos2,
         };
+
         let format = self.header_format();
         let (record, attributes) = if self.names_user_of_birth(&publish.topic, destination) {
             encode_birth(format, message, destination.stored())
@@ -605,6 +612,7 @@ impl Publisher {
         if !destination.takes(record.size_bytes()) {
             return Err(Rejection::TooLarge.into());
         }
+
         let timestamp = TimestampMs(self.core.env.wall_ms());
         Ok(Append::Record {
             record,
@@ -676,6 +684,7 @@ impl Publisher {
         } else {
             Some(self.retained.room_for(&candidate).await)
         };
+
         let mut pending = match &access.access {
             PartitionAccess::Local(partition, _) if is_birth => {
                 Some(self.retained.begin_birth(partition).await)
@@ -698,6 +707,7 @@ impl Publisher {
             Some(pending) => Some(pending.turn(&append).await),
             None => None,
         };
+
         let env = self.core.env.clone();
         let began = env.now();
         let ticket = self.send(access, append, session).await.map_err(failed)?;

@@ -25,6 +25,7 @@ impl Publisher {
         if expiry_s == Some(0) {
             return Ok(None);
         }
+
         let route = self.router.former_route(id, &value.topic);
         let (topic, via) = route.ok_or_else(|| self.unavailable(id, &"the route has changed"))?;
         let destination = self.destination_in(topic, via, None, Stamp::default());
@@ -37,6 +38,7 @@ impl Publisher {
                 return Ok(None);
             }
         };
+
         let properties = MessageProperties {
             expiry_s,
             ..message.properties.clone()
@@ -54,6 +56,7 @@ impl Publisher {
             login_rights: author.and_then(|author| author.login_rights.as_deref()),
             qos2: None,
         };
+
         let (record, attributes) = encode_stored(self.header_format(), &repeat, stored);
         Ok(Some(Append::Record {
             record,

@@ -246,6 +246,7 @@ impl Assignor {
         let Some(declined_by) = ledger.available(partition, offset) else {
             return Assignment::Done;
         };
+
         let amount = Amount::of(&message);
         let Some(at) = self.choose(key, amount.bytes, declined_by) else {
             let has_declined = |member: &Consumer| declined_by.contains(&member.id);
@@ -256,10 +257,12 @@ impl Assignor {
                 Assignment::Blocked
             };
         };
+
         let member = &mut self.members[at];
         if !ledger.acquire((partition, offset), member.id, member.sent.messages) {
             return Assignment::Blocked;
         }
+
         if member.batch.is_empty() {
             self.batched.push(at);
         }

@@ -133,11 +133,13 @@ impl Group {
         if !is_wanted {
             return;
         }
+
         let open = deliverer.open(topic);
         let state = &mut *self.state.lock();
         if !state.is_following {
             return;
         }
+
         let follower = &mut state.follower;
         let ledger = &mut state.ledger;
         let parking = &state.parking;
@@ -146,6 +148,7 @@ impl Group {
                 follower.park_at(id, left);
             }
         }
+
         follower.follow(&open.tails, start, |id, parked, start| {
             let ends = open.ends(id)?;
             ledger.add_partition(id, deliverer.first_offset(image, filter, topic, id, start)?);
@@ -153,6 +156,7 @@ impl Group {
             if start == StartAt::End {
                 ledger.skip_to(id, ends.committed_end);
             }
+
             let mut begin = open.begin(id, parked, start, || Some(Offset::ZERO))?;
             begin.next = ledger.fetch_offset(id)?;
             if start == StartAt::Resumed {
@@ -160,6 +164,7 @@ impl Group {
             }
             Some(begin)
         });
+
         self.resume(state);
     }
 
@@ -202,6 +207,7 @@ impl Group {
         if let Some(prefetched) = &state.prefetched {
             state.follower.prefer(prefetched.partition);
         }
+
         loop {
             let next = state.follower.next_read(&image, core.env.now());
             let NextRead::Read(request) = next else {
@@ -210,6 +216,7 @@ impl Group {
             if !state.members.has_room() {
                 return NextRead::Wait(None);
             }
+
             let fits = |known: &mut Prefetched| known.starts_at(request.partition, request.from);
             match state.prefetched.take_if(fits) {
                 Some(prefetched) => _ = self.offer_read(state, request.from, prefetched),
@@ -231,6 +238,7 @@ impl Group {
                 .read_behind(request, filters, prefetch_bytes(&deliverer.memory))
                 .await
         };
+
         let client_id = self.state.lock().client_id();
         let (found, lost) = match reading {
             Reading::Chunk(chunk) => (self.candidates(request, &chunk, &client_id), None),
@@ -240,6 +248,7 @@ impl Group {
             // The group stops following a deleted topic when the node has seen the deletion.
             Reading::Gone | Reading::Retry => (None, None),
         };
+
         let state = &mut *self.state.lock();
         let Some(found) = found else {
             let until = deliverer.core.env.now() + RETRY_PAUSE;

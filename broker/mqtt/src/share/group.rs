@@ -132,6 +132,7 @@ impl Group {
             writing: tokio::sync::Mutex::default(),
             ended: coordinator.core.stop.child_token(),
         });
+
         let running = lifecycle::run(coordinator.clone(), group.clone());
         coordinator.core.spawn("mqtt shared subscription", running);
         group
@@ -254,6 +255,7 @@ impl Group {
             let ids = state.members.iter().map(|member| member.client_id.clone());
             (state.members.len(), ids.collect())
         };
+
         let is_awaited = || registry.has_subscriber_beyond(&self.name, &present);
         // The last subscription may not be applied here yet.
         if is_awaited()
@@ -265,11 +267,13 @@ impl Group {
         {
             return;
         }
+
         let state = &mut *self.state.lock();
         // A member that has left meanwhile has not seen the records that were kept afterwards.
         if state.members.len() < count || !state.joining.is_empty() || !state.expected.is_empty() {
             return;
         }
+
         let skipped = state.ledger.skip_kept();
         if let Some(rules) = &coordinator.rules {
             rules.count_skipped(skipped);

@@ -110,6 +110,7 @@ impl Coordinator {
             group.changed.notify_one();
             waits.push((group, parked));
         }
+
         let all_parked = async {
             for (group, parked) in waits {
                 let _ = group.ended.run_until_cancelled(parked).await;
@@ -165,6 +166,7 @@ impl Group {
                 state.parking.handover.clone()
             }
         };
+
         self.unfollow(&coordinator.trie);
         let state = &mut *self.state.lock();
         state.is_dirty |= handover.is_some() && !state.parking.is_parked;

@@ -109,6 +109,7 @@ impl Lifecycle<'_> {
         if !group.term.holds(coordinator) {
             return self.hand_over().await.map(ControlFlow::Break);
         }
+
         if !self.is_loaded {
             self.load().await?;
         } else if group.term != CoordinatorTerm::Node {
@@ -116,16 +117,19 @@ impl Lifecycle<'_> {
                 |kind, offset| kind != GroupRecordKind::Checkpoint && offset >= self.merged_to;
             self.merge(self.registry.records(&group.name, is_new));
         }
+
         self.answer_takes().await?;
         if coordinator.is_departing(group) {
             return self.park().await.map(|()| ControlFlow::Continue(None));
         }
+
         self.has_dismissed = false;
         let mut is_settled = self.forget_gone_nodes();
         if group.state.lock().members.is_empty() {
             group.unfollow(&coordinator.trie);
             is_settled &= self.remove_if_vacant().await;
         }
+
         let (exists, has_joining) = {
             let state = group.state.lock();
             (state.exists, !state.joining.is_empty())
@@ -140,6 +144,7 @@ impl Lifecycle<'_> {
                 return Ok(ControlFlow::Break(()));
             }
         }
+
         group.skip_unwanted(coordinator).await;
         let wait = self.checkpoint_when_due().await?;
         is_settled &= group.state.lock().ledger.keeping().is_empty();
@@ -171,12 +176,14 @@ impl Lifecycle<'_> {
             // A partition without a leader must not keep all groups from starting.
             let _ = registry.catch_up(&self.coordinator.sessions.owners).await;
         }
+
         // This node may not know yet that the feature level has risen, and must not replace the
         // coordinator's checkpoint.
         let is_own = |kind, _| {
             self.group.term != CoordinatorTerm::Node || kind == GroupRecordKind::Positions
         };
         self.merge(registry.records(name, is_own));
+
         let state = &mut *self.group.state.lock();
         if !state.exists
             && let Some(starts) = registry.starts(name)
@@ -192,6 +199,7 @@ impl Lifecycle<'_> {
         {
             tracing::error!(group = %name, "failed to decode the takes of a shared subscription");
         }
+
         if !state.expected.is_empty() {
             self.coordinator.metrics.failovers.inc();
             tracing::warn!(
@@ -199,6 +207,7 @@ impl Lifecycle<'_> {
                 "resumed shared subscription from its checkpoint; QoS 1 messages may repeat"
             );
         }
+
         let image = self.coordinator.core.image();
         let exists = |partition| image.partition(partition).is_some();
         state.ledger.retain_partitions(exists);
@@ -222,6 +231,7 @@ impl Lifecycle<'_> {
                 state.expect(self.coordinator, node);
             }
             state.is_dirty |= kind != GroupRecordKind::Checkpoint;
+
             // A position that is merged with another one is no longer exact.
             state.parking.set(value.handover.filter(|_| !state.exists));
             if !std::mem::replace(&mut state.exists, true) {
@@ -229,6 +239,7 @@ impl Lifecycle<'_> {
                 state.in_progress = value.in_progress;
                 continue;
             }
+
             let starts = value
                 .partitions
                 .iter()
@@ -254,6 +265,7 @@ impl Lifecycle<'_> {
         if group.state.lock().takes.asked.is_empty() {
             return Ok(());
         }
+
         let (decided, exists) = {
             // A checkpoint and the takes that go with it must describe the same moment.
             let _order = group.writing.lock().await;
@@ -264,12 +276,14 @@ impl Lifecycle<'_> {
             group.resume(state);
             (decided, state.exists)
         };
+
         if exists {
             self.checkpoint().await?;
         } else {
             self.stored.insert(GroupRecordKind::Checkpoint);
             self.delete_records().await?;
         }
+
         for (mut question, is_taken) in decided {
             question.answer = Some(is_taken);
             drop(question);
@@ -332,6 +346,7 @@ impl Lifecycle<'_> {
         if !may_be_vacant || (!has_joining && registry.has_subscribers(name)) {
             return true;
         }
+
         // The last change of a subscription may not be applied here yet.
         if registry
             .catch_up(&self.coordinator.sessions.owners)
@@ -340,6 +355,7 @@ impl Lifecycle<'_> {
         {
             return false;
         }
+
         if !registry.has_subscribers(name) {
             let state = &mut *self.group.state.lock();
             let empty = Ledger::new(&[], SHARE_OUTSTANDING_MAX);
@@ -376,6 +392,7 @@ impl Lifecycle<'_> {
             (state.exists, state.is_new) = (true, true);
             self.stored_nodes.clear();
         }
+
         let now_ms = coordinator.core.env.wall_ms();
         if group.state.lock().parking.end(now_ms) {
             // I-SHARE-4: no member is admitted before the next checkpoint.
@@ -392,6 +409,7 @@ impl Lifecycle<'_> {
         if !is_stored {
             self.checkpoint().await?;
         }
+
         group.follow(&coordinator.trie);
         let state = &mut *group.state.lock();
         for member in std::mem::take(&mut state.joining) {
@@ -453,6 +471,7 @@ impl Lifecycle<'_> {
             return Ok(());
         };
         let checkpoint = checkpoint.map_err(|violation| group.discard(coordinator, violation))?;
+
         self.stored.insert(kind);
         self.stored_nodes
             .retain(|node| checkpoint.nodes.contains(node));
@@ -461,10 +480,12 @@ impl Lifecycle<'_> {
         let records = records.chain(group.state.lock().takes.record(&group.name));
         let appended = group.append(coordinator, records.collect()).await;
         drop(order);
+
         if let Err(code) = async { appended?.await }.await {
             group.state.lock().is_dirty = true;
             return Err(code);
         }
+
         self.checkpoint_at = None;
         self.stored = BTreeSet::from([kind]);
         self.stored_nodes = checkpoint.nodes.into_iter().collect();

@@ -239,6 +239,7 @@ impl Member {
         if state.has_left || state.route.is_some() {
             return;
         }
+
         link.members.lock().insert(id, Arc::downgrade(self));
         let window = self.window(state.options);
         let window_min = window.map_or(u64::MAX, |window| window.min().into());
@@ -257,6 +258,7 @@ impl Member {
             delay_ms: 0,
             obstruction: None,
         });
+
         route.send(Request::Join {
             group: self.group.name.clone(),
             client_id: self.client_id.clone(),

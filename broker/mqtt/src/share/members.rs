@@ -337,6 +337,7 @@ impl Members {
                 continue;
             }
             seen = leaders;
+
             let members: Vec<_> = self.table.lock().active.values().cloned().collect();
             for member in members {
                 // This node's own groups end the memberships themselves, after any handover.

@@ -96,6 +96,7 @@ impl Checkpoint {
                 write_node(&mut writer, *node);
             }
         }
+
         writer.varint(self.partitions.len() as u64);
         for progress in &self.partitions {
             writer.partition(progress.partition);
@@ -111,6 +112,7 @@ impl Checkpoint {
                 previous = *offset;
             }
         }
+
         self.in_progress.write(&mut writer);
         if let Some(handover) = &self.handover {
             if self.in_progress == InProgress::default() {
@@ -125,6 +127,7 @@ impl Checkpoint {
     pub(super) fn decode(kind: GroupRecordKind, bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         reader.u8().filter(|format| *format == FORMAT)?;
+
         let nodes = match kind {
             GroupRecordKind::Positions => Vec::new(),
             _ => reader.list(read_node)?,
@@ -140,11 +143,13 @@ impl Checkpoint {
             }
             Some(progress)
         })?;
+
         let in_progress = InProgress::read(&mut reader)?;
         let handover = match reader.rest() {
             [] => None,
             _ => Some(Handover::read(&mut reader)?),
         };
+
         Some(Self {
             nodes,
             partitions,

@@ -110,6 +110,7 @@ impl Takes {
         if last.is_some_and(|(last, _)| *last == token) {
             return true;
         }
+
         let Some((member, records)) = &question.held else {
             self.rejected.insert(token, now);
             return false;
@@ -117,10 +118,12 @@ impl Takes {
         if self.are_left_to(*member, records) {
             return true;
         }
+
         let is_held = |record: &(PartitionId, Offset)| ledger.holds(*member, *record);
         if self.rejected.contains_key(&token) || !records.iter().all(is_held) {
             return false;
         }
+
         for record in records {
             ledger.settle(*record, *member, Outcome::Acknowledged);
         }

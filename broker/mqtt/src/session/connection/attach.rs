@@ -180,12 +180,14 @@ impl Connections {
         if request.will.is_some() && entry.state.lock().due_wills().len() >= DUE_WILLS_MAX {
             return Err(ConnectError::Unavailable);
         }
+
         // An offline session recovers first, so that a rejected CONNECT leaves its will and its
         // timers alone.
         let awaits_reload = !request.clean_start && entry.state.lock().awaits_reload_offline();
         if awaits_reload && !self.writer.reload_positions(entry).await {
             return Err(ConnectError::Unavailable);
         }
+
         let delayed_will = entry.state.lock().delayed_will();
         let session_present = queued
             .run_takeover_step(pin!(self.lifecycle.take_over(entry, request.clean_start)))
@@ -194,6 +196,7 @@ impl Connections {
             self.lifecycle.end_session(entry).await;
             return Err(ConnectError::Unavailable);
         }
+
         let needs_reload = entry.state.lock().needs_reload();
         if needs_reload && !self.writer.reload_positions(entry).await {
             // The takeover has dropped a delayed will, but no connection resumes the session.
@@ -202,6 +205,7 @@ impl Connections {
             Box::pin(self.lifecycle.leave(entry, &Disconnect::LOST)).await;
             return Err(ConnectError::Unavailable);
         }
+
         let epoch = {
             let mut state = entry.state.lock();
             let timers = state.connect(Connect {
@@ -218,6 +222,7 @@ impl Connections {
             self.subscriptions.grant_stored(&mut state);
             state.epoch()
         };
+
         self.sessions.online.insert(entry.number, entry.clone());
         let recorded = self.record_owner(entry, epoch, expiry_s).await;
         // The remaining steps may wait for the partitions of the session's subscriptions.
@@ -239,6 +244,7 @@ impl Connections {
                 return Err(error);
             }
         };
+
         let mut inbound_qos2: Vec<u16> = entry.state.lock().inbound().keys().copied().collect();
         inbound_qos2.sort_unstable();
         let window = {
@@ -247,6 +253,7 @@ impl Connections {
             state.set_window(rule);
             state.inbox().announced_window()
         };
+
         if session_present {
             Box::pin(self.subscriptions.prepare_wide(entry)).await;
         }
@@ -260,6 +267,7 @@ impl Connections {
         if !deferred.is_empty() {
             Box::pin(self.subscriptions.follow_deferred(entry, deferred)).await;
         }
+
         // The rules may have changed before the session was listed as online.
         if self.rules.is_some() {
             let rights = Box::pin(
@@ -271,6 +279,7 @@ impl Connections {
                 Box::pin(self.subscriptions.report_all_withheld(entry, &rights)).await;
             }
         }
+
         self.members.resumed(entry).await;
         self.metrics.inflight.add(outbound.len() as i64);
         let session = Session::new(self.clone(), entry.clone(), epoch, request.v5, mount_point);

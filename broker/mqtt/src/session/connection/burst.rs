@@ -51,11 +51,13 @@ impl Session {
         {
             return 1;
         }
+
         let partition = destination.partition_index(&first.topic);
         let publisher = &self.connections.publisher;
         let format = publisher.header_format();
         let always_names_user = publisher.always_names_user();
         let user = publisher.author_of(self.user.as_deref());
+
         let mut records = None;
         // The topic that was checked last, and that topic's destination.
         let mut last: Option<(&str, Destination)> = None;
@@ -65,6 +67,7 @@ impl Session {
                 last = joined.map(|destination| (follower.topic, destination));
             }
             let Some((_, own)) = &last else { break };
+
             if follower.payload.len() > BURST_BYTES_MAX
                 || own.has_costly_check(follower.payload)
                 || !follower.properties.describe(follower.payload)
@@ -74,6 +77,7 @@ impl Session {
             let Ok(stored) = publisher.try_payload(own, follower.payload, false) else {
                 break;
             };
+
             let records = records.get_or_insert_with(|| {
                 EncodedRecords::starting_with(record, count_max, BURST_BYTES_MAX)
             });
@@ -96,6 +100,7 @@ impl Session {
                 break;
             }
         }
+
         let Some(mut records) = records else { return 1 };
         records.trim();
         let count = records.len();

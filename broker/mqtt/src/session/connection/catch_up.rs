@@ -148,12 +148,14 @@ impl CatchUp<'_> {
             ReadPurpose::Count(request) => (*request, usize::MAX),
             ReadPurpose::Reload(records) => return Box::pin(self.reload(records, bytes_max)).await,
         };
+
         let deliverer = self.deliverer;
         let is_replay = job.stream.is_some();
         let matcher = &mut *job.matcher;
         if is_replay && let Some(first) = Box::pin(self.seek(matcher, &request)).await {
             return Some(ReadOutcome::nothing(&request, first, None));
         }
+
         let id = request.partition;
         let log_start = || Some(deliverer.core.reader(id).ok()?.ends().log_start);
         let unread = matcher.unread.take(id, request.from);
@@ -171,6 +173,7 @@ impl CatchUp<'_> {
                 Reading::Gone | Reading::Retry => return None,
             },
         };
+
         let client_id = &self.entry.client_id;
         let matched = matcher.match_chunk(deliverer, client_id, &request, &chunk, room)?;
         if matched.range.end < chunk.next && !self.is_compacted(id) {
@@ -237,6 +240,7 @@ impl CatchUp<'_> {
                     known.insert((id, offset), message);
                 }
             }
+
             let Some(message) = known.get(record).cloned() else {
                 break;
             };
@@ -255,6 +259,7 @@ impl CatchUp<'_> {
         if !state.is_connected(self.epoch) {
             return None;
         }
+
         let mut drops = Vec::new();
         let mut retry_at = None;
         let mut may_continue = false;
@@ -272,6 +277,7 @@ impl CatchUp<'_> {
             }
             (ReadOutcome::Reloaded(messages), _) => drops = restore(&mut state, &job, messages),
         }
+
         if may_continue {
             return state.continue_read(job, &core.image(), core.env.now());
         }
@@ -301,8 +307,10 @@ impl CatchUp<'_> {
         let Some(counts) = state.queue_read(&image, job.stream, read, &time) else {
             return Vec::new();
         };
+
         let delivered = &self.deliverer.metrics.catch_up_delivered;
         delivered.inc_by(counts.queued);
+
         let skipped = lost.map(|why| {
             let count = image.count_offsets(id, from..counts.reached);
             (Dropped::Lost(why), u64::try_from(count).unwrap_or(0))

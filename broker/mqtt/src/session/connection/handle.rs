@@ -288,12 +288,14 @@ impl Session {
             };
             (is_exact && state.is_persistent(), takes)
         };
+
         if !takes.is_empty() {
             let taking =
                 self.connections
                     .take_from_groups(&self.entry, self.epoch, takes, is_exact);
             return Box::pin(taking).await;
         }
+
         if is_exact {
             self.connections
                 .writer
@@ -302,6 +304,7 @@ impl Session {
         } else {
             self.connections.sessions.mark_dirty(&self.entry)
         }
+
         if has_pinned {
             let mut state = self.entry.state.lock();
             let pinned = sent.iter().filter(|(_, delivery)| is_pinned(delivery));

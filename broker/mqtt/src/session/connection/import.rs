@@ -63,6 +63,7 @@ impl Connections {
             will: None,
             receive_maximum: u16::MAX,
         })?;
+
         let sessions = &self.sessions;
         if client.is_empty()
             || sessions.owners.has(client)
@@ -73,6 +74,7 @@ impl Connections {
         if sessions.counted_offline() >= SESSIONS_MAX {
             return Err(ConnectError::TooManySessions);
         }
+
         let user = match &self.rules {
             Some(rules) => rules.user_of(caller, user_id)?,
             None => None,
@@ -85,6 +87,7 @@ impl Connections {
         for queued in imported.queue {
             state.adopt_flight(queued.packet_id, queued.flight());
         }
+
         let entry = Arc::new(SessionEntry::new(0, client.clone(), state));
         let stored = self
             .subscriptions

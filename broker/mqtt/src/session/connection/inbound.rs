@@ -73,11 +73,13 @@ impl Session {
         {
             return None;
         }
+
         let known = self.known_destination(&first.topic, PublishKind::new(qos, false));
         let known = known.ok()?.ok()?;
         if known.has_costly_check(&first.payload) {
             return None;
         }
+
         let published_at_ms = self.published_at_ms.load(Ordering::Relaxed);
         // No wait follows the enqueueing, so a pending future has enqueued nothing.
         let enqueueing = pin!(self.enqueue_publish(first, Some(known), followers));
@@ -86,6 +88,7 @@ impl Session {
                 .store(published_at_ms, Ordering::Relaxed);
             return None;
         };
+
         self.connections.metrics.received[qos as usize].inc();
         Some(result)
     }
@@ -262,6 +265,7 @@ impl Session {
             Some(_) => _ = self.release_inner(publish.packet_id).await?,
             None => {}
         }
+
         rules.audit_denial(&caller, "write", &publish.topic);
         Err(Rejection::NotAuthorized.into())
     }
@@ -293,6 +297,7 @@ impl Session {
         if destination.is_delayed() {
             return Ok((self.delayed_append(publish, begun)?, None));
         }
+
         let has_entry = publish.retain || sparkplug::is_birth(&publish.topic);
         let note = if self.has_login_rights && has_entry {
             self.retained_note(publish)
@@ -304,6 +309,7 @@ impl Session {
         } else {
             None
         };
+
         let identity = begun.map(|turn| self.identity(turn.sequence));
         // A retained record must be committed before its entry is derived.
         let ack = match publish.qos {
@@ -311,6 +317,7 @@ impl Session {
             QoS::AtMostOnce if destination.defers_syncs(&self.connections.core) => Ack::Readable,
             _ => Ack::Durable,
         };
+
         let publisher = &self.connections.publisher;
         let author = PublishAuthor {
             client_id: self.client_id(),
@@ -393,6 +400,7 @@ impl Session {
         let Some(former) = former.filter(|id| *id != present.partition_id(&publish.topic)) else {
             return Ok(present);
         };
+
         let (_, rights) = self.caller_and_rights()?;
         let kind = PublishKind::new(publish.qos, publish.retain);
         let rights = rights.as_deref().map(|rights| rights.for_publish(kind));
@@ -450,11 +458,13 @@ impl Session {
                 .await?;
             return Ok(enqueued.into_ticket(Some(stored)));
         }
+
         let intent = if turn.needs_intent {
             self.write_intent(&stored).await?
         } else {
             None
         };
+
         let (reply, receiver) = oneshot::channel();
         let item = QueuedQos2 {
             intent,
@@ -487,6 +497,7 @@ impl Session {
                 partition: known.and_then(|known| known.partition),
                 since_ms: known.and_then(|known| known.since_ms),
             };
+
             let mut records = Vec::new();
             if has_marks && state.inbound().len() > QOS2_UNANSWERED_MAX {
                 records = self.entry.marks(state);
@@ -494,6 +505,7 @@ impl Session {
             records.push(self.entry.intent(stored.packet_id, intent));
             records
         };
+
         let written = self
             .connections
             .writer
@@ -541,6 +553,7 @@ async fn run_qos2_queue(publisher: Arc<Publisher>, mut items: mpsc::Receiver<Que
         // The client resends in order, and a publish that the client does not resend was rejected.
         let is_again = newest.is_some_and(|newest| sequence <= newest);
         newest = newest.max(Some(sequence));
+
         let enqueued = match durable_intent(item.intent, &item.stored).await {
             Ok(()) if !is_again && failed.is_some_and(|failed| failed < sequence) => {
                 let reason = "an earlier QoS 2 message of this client was not stored".to_owned();
@@ -558,11 +571,13 @@ async fn run_qos2_queue(publisher: Arc<Publisher>, mut items: mpsc::Receiver<Que
             }
             Err(error) => Err(error),
         };
+
         failed = match &enqueued {
             Err(PublishError::Transient(_)) => Some(failed.unwrap_or(sequence).min(sequence)),
             _ if is_again => None,
             _ => failed,
         };
+
         // Nobody waits any more if the connection has ended. The client will then resend the
         // publish.
         let _ = item.reply.send(enqueued);

@@ -73,6 +73,7 @@ impl Session {
                 .flatten()
         };
         let event = event.ok_or(ConnectError::Unavailable)?;
+
         let storing = async {
             let Some((ticket, claim)) = connections.events.append_event(entry, &event).await else {
                 return false;
@@ -90,6 +91,7 @@ impl Session {
                 Err(_) => connections.events.store_event(entry, &event, None).await,
             }
         };
+
         match Box::pin(connections.core.env.timeout(APPLY_WAIT, storing)).await {
             Ok(true) => Ok(()),
             Ok(false) | Err(_) => Err(ConnectError::Unavailable),

@@ -57,6 +57,7 @@ impl Connections {
                 .map(|(id, flight)| (id, flight.clone()))
                 .collect()
         };
+
         let mut memory = ResendMemory {
             lease: self.sessions.budget.share.lease(),
             grant: None,
@@ -68,6 +69,7 @@ impl Connections {
                 Err(bytes) => Box::pin(self.await_memory(bytes, &mut memory)).await?,
             }
         }
+
         let mut resumed = Vec::with_capacity(flights.len());
         for ((packet_id, flight), message) in flights.into_iter().zip(messages) {
             if flight.released {
@@ -77,11 +79,13 @@ impl Connections {
                 });
                 continue;
             }
+
             if message.is_none() {
                 let why = Dropped::Lost(Lost::Retention);
                 self.delivery
                     .record_drops(why, &entry.client_id, 1, flight.partition);
             }
+
             let qos = flight.qos;
             let is_shared = matches!(flight.source, InflightSource::Shared(_));
             let delivery = message.map(|message| redelivery(flight, message));
@@ -122,6 +126,7 @@ impl Connections {
                 messages.push(None);
                 continue;
             }
+
             // A whole fleet returns after a restart, and each read holds a batch.
             turn = if matches!(flight.source, InflightSource::Retained(_)) {
                 None
@@ -132,6 +137,7 @@ impl Connections {
             let message = self.message_of(entry, flight).await?;
             bytes += message.as_deref().map_or(0, cost_of);
             messages.push(message);
+
             let expected = bytes * flights.len() / messages.len();
             let allowed = memory.lease.bytes() + spare_of(&memory.lease);
             if memory.grant.is_none() && expected > allowed.max(SMALL_DELIVERY_BYTES) {
@@ -139,6 +145,7 @@ impl Connections {
             }
             memory.lease.set(expected);
         }
+
         memory.lease.set(bytes);
         Ok(Ok(messages))
     }
@@ -258,6 +265,7 @@ pub(crate) fn as_subscribed(
     if is_subscribed(&message.topic) || !is_subscribed(&alias) {
         return message;
     }
+
     Arc::new(Message::new(
         alias,
         message.payload.clone(),

@@ -69,6 +69,7 @@ impl Session {
         let image = self.connections.core.image();
         let version = image.version;
         let route = image.mqtt_routes.find(mqtt_topic);
+
         let mut memo = self.route.lock();
         let known = memo.as_deref_mut().filter(|memo| {
             let mut rights = self.connections.rules.iter().zip(&memo.rights);
@@ -83,6 +84,7 @@ impl Session {
                 && rights.all(|(rules, rights)| rules.is_current(rights))
         });
         let known = known.ok_or(Unresolved { version })?;
+
         Ok(if known.allows(mqtt_topic, kind) {
             Ok(known.destination.clone())
         } else {
@@ -109,6 +111,7 @@ impl Session {
         let (level, _) = topic::split_first_level(mqtt_topic);
         self.connections.delivery.until_granted().await;
         let (caller, rights) = self.caller_and_rights()?;
+
         let destination = {
             let publisher = &self.connections.publisher;
             let rights = rights.as_deref();
@@ -117,6 +120,7 @@ impl Session {
                 .destination(&caller, mqtt_topic, rights.as_deref())
                 .await?
         };
+
         let memo = RouteMemo {
             version,
             level: level.to_owned(),

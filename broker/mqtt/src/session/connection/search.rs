@@ -56,6 +56,7 @@ impl Session {
             return Ok(());
         }
         drop(image);
+
         let unavailable = || {
             let reason = "failed to search for a resent QoS 2 publish";
             self.connections.publisher.unavailable(id, &reason)
@@ -66,6 +67,7 @@ impl Session {
             self.written_since(id, since_ms).await
         };
         let evicted = evicted.ok_or_else(unavailable)?;
+
         let state = &self.entry.state;
         state.lock().note_searched(id, since_ms, &[], evicted.start);
         let mut from = evicted.start.max(searched_to);

@@ -158,9 +158,11 @@ impl Backlog {
                 size.remove(entry.bytes);
                 counted.qos0_passed = counted.qos0_passed.max(entry.qos0_before);
             }
+
             let is_read = |offset: &Offset| next.is_none_or(|next| *offset < next);
             let read = counted.qos0.partition_point(is_read);
             counted.qos0.drain(..read);
+
             counted.end = counted.end.max(next.unwrap_or(counted.end));
             next.is_some()
         });
@@ -199,6 +201,7 @@ impl Backlog {
         if !size.exceeds(self.limits) || holdup.lift() {
             return 0;
         }
+
         // Collect the sequence numbers and entries of the queued messages by partition. Queued
         // messages precede counted ones.
         let mut in_order: Vec<_> = queued().collect();
@@ -211,6 +214,7 @@ impl Backlog {
         for partition in self.counted.keys() {
             waiting.entry(*partition).or_default();
         }
+
         let mut oldest: BinaryHeap<_> = waiting
             .iter()
             .filter_map(|(partition, queued)| self.first(*partition, queued))
@@ -231,6 +235,7 @@ impl Backlog {
             skipped += 1;
             oldest.extend(self.first(partition, queued));
         }
+
         removed.sort_unstable();
         stream
             .queue
@@ -308,6 +313,7 @@ impl Inbox {
         let Some(backlog) = &mut self.backlog else {
             return 0;
         };
+
         if std::mem::replace(&mut backlog.version, version) != version {
             backlog.forget();
         }
@@ -316,6 +322,7 @@ impl Inbox {
         if self.own.queue.has_evicted() || (!backlog.is_held && self.own.follower.is_caught_up()) {
             return 0;
         }
+
         let holdup = &mut self.pacing.holdup;
         let mut skipped = 0;
         if let Some(age_ms) = backlog.limits.age_ms {
@@ -338,6 +345,7 @@ impl Inbox {
                 is_old
             });
         }
+
         if is_excused || holdup.suspends_limits() {
             return skipped;
         }
@@ -351,6 +359,7 @@ impl Inbox {
         if !backlog.is_worth_counting(&self.own) {
             return None;
         }
+
         let has_targets = std::mem::replace(&mut backlog.has_targets, true);
         for (tail, next) in self.own.follower.behind() {
             let target = tail.begun();
@@ -369,6 +378,7 @@ impl Inbox {
                 counted.target = target;
             }
         }
+
         let mut counted = backlog.counted.iter();
         let (partition, counted) = counted.find(|(_, counted)| counted.end < counted.target)?;
         Some((*partition, counted.end))
@@ -384,12 +394,14 @@ impl Inbox {
         let Some(counted) = counted.filter(|counted| counted.end == read.range.start) else {
             return;
         };
+
         // The log may end below the start of the read after a crash.
         counted.end = if read.range.is_empty() {
             counted.target
         } else {
             read.range.end
         };
+
         for delivery in &read.deliveries {
             let is_due = self.own.follower.will_deliver(read.partition, delivery);
             if !is_due || delivery.message.has_expired(time) {

@@ -144,6 +144,7 @@ impl Allowance {
         if self.under_cap == 0 {
             return false;
         }
+
         let cost = cost_of(message);
         let is_large = cost > SMALL_DELIVERY_BYTES;
         // A message that many sessions get at once is in memory only once.
@@ -158,6 +159,7 @@ impl Allowance {
             self.wanted = self.wanted.max(if is_large { cost } else { 0 });
             return false;
         }
+
         if cost >= self.wanted {
             self.wanted = 0;
         }

@@ -53,11 +53,13 @@ impl Inbox {
     /// Checks a full or amending record. The cost grows only with the record and the queue.
     pub(crate) fn check(&self, record: &OutboundRecord) -> Result<(), Violation> {
         self.check_queue()?;
+
         let replays = record.replays.iter().map(|replay| &replay.positions);
         let mut lists = replays.chain([&record.feeds]);
         if !lists.all(|list| list.is_sorted_by(|one, next| one.0 < next.0)) {
             return Err(Violation::UnsortedPositions);
         }
+
         // Messages stay queued after an UNSUBSCRIBE or a topic's deletion has dropped the position.
         let is_passed = |(id, offset)| match record.feeds.binary_search_by_key(&id, |feed| feed.0) {
             Ok(place) => record.feeds[place].1 > offset,
@@ -66,6 +68,7 @@ impl Inbox {
         if self.counted().any(is_passed) {
             return Err(Violation::PassedMessage);
         }
+
         if let Some(progress) = &record.progress {
             let unsent = self.counted().map(|(id, _)| id);
             let mut lagging = self.own.follower.off_tail().chain(unsent);

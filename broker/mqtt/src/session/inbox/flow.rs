@@ -141,6 +141,7 @@ impl Flow {
         if spare < SMALL_DELIVERY_BYTES {
             self.is_short.set(true);
         }
+
         let takeable = self.open_window.saturating_mul(self.recent_message);
         let floor = takeable.max(2 * self.recent_batch);
         let floor = floor.clamp(DELIVERY_FLOOR_BYTES, SMALL_DELIVERY_BYTES);
@@ -151,6 +152,7 @@ impl Flow {
         } else {
             (self.read_ahead(), usize::MAX)
         };
+
         Allowance {
             under_cap: if self.is_stalled {
                 self.under_cap()
@@ -251,6 +253,7 @@ impl Inbox {
         if !self.flow.has_acknowledged {
             window = window.min(granted.max(self.flow.under_cap() / FLIGHT_BYTES));
         }
+
         let affordable = granted.max(self.flow.spare() / FLIGHT_BYTES);
         let unpaced = window.min(affordable);
         window = self.pacing.grant(window, self.inflight.len());
@@ -258,9 +261,11 @@ impl Inbox {
         self.flow.is_short.set(self.flow.is_window_cut);
         window = window.min(affordable);
         self.flow.withheld = unpaced - window;
+
         self.report_window_to_groups();
         (self.flow.can_take, self.flow.open_window) = (window > 0, window);
         self.review_pressure();
+
         if window == 0 {
             self.hold_backlog();
         }
@@ -272,6 +277,7 @@ impl Inbox {
         } else {
             self.flow.is_stalled = false;
         }
+
         self.settle();
         window
     }

@@ -111,6 +111,7 @@ impl Inbox {
             self.handed.pop_front();
             self.uncount(token);
         }
+
         let source = match &token.origin {
             Origin::OwnFollower | Origin::Replay(_) => InflightSource::OwnFollower,
             Origin::Retained(walk) => {
@@ -121,6 +122,7 @@ impl Inbox {
             }
             Origin::Shared(group) => InflightSource::Shared(Some(group.clone())),
         };
+
         self.flights += 1;
         let flight = InflightMessage {
             order: self.flights,

@@ -61,6 +61,7 @@ impl Matcher {
         let image = deliverer.core.image();
         let how = deliverer.scan_in(&image, partition)?;
         let time = deliverer.core.env.timeline();
+
         let mut scratch = Scratch::default();
         let mut payloads = Payloads::default();
         let mut deliver = |scanned: &Scanned<'_>| {
@@ -80,6 +81,7 @@ impl Matcher {
             );
             found
         };
+
         let mut deliveries = Vec::new();
         let mut end = chunk.next;
         let mut bytes = self.bytes_max;
@@ -90,6 +92,7 @@ impl Matcher {
                 end = scanned.offset;
                 return ControlFlow::Break(());
             }
+
             let found = deliver(scanned).or_else(|| deliver(&scanned.named(&scanned.alias()?)));
             if let Some(delivery) = found {
                 if !delivery.message.has_expired(&time) {
@@ -100,6 +103,7 @@ impl Matcher {
             }
             ControlFlow::Continue(())
         });
+
         Some(MatchedRange {
             partition,
             range: request.from..end,

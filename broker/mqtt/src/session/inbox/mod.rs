@@ -196,12 +196,14 @@ impl Inbox {
         if self.uncredited.is_empty() {
             return;
         }
+
         let allowance = self.flow.lasting_allowance();
         let room = self.own.queue.room(&allowance) as u64;
         let bytes = allowance.spare.max(allowance.floor);
         let bytes = bytes.min(allowance.read_ahead.max(BATCH_BYTES_MAX)) as u64;
         let free_max = self.left_for_groups(free + self.flow.withheld) as u64;
         let free = free_max.saturating_sub(self.flow.withheld as u64);
+
         let renew = |member: Arc<Member>| member.renew(room, bytes, free, free_max);
         self.uncredited
             .retain(|member| member.upgrade().is_some_and(renew));
@@ -386,6 +388,7 @@ impl Inbox {
         }
         self.own.follower.shrink();
         self.is_replays_turn = from_own > 0 && !self.replays.is_empty();
+
         for token in &batch.expired {
             self.acknowledge_shared(token);
         }
@@ -394,6 +397,7 @@ impl Inbox {
             .iter()
             .filter(|taken| taken.qos > QoS::AtMostOnce);
         self.handed.extend(acked.map(|taken| taken.token.clone()));
+
         self.flow.note_taken(&batch);
         self.pause_backlog(true);
         self.settle();
@@ -465,6 +469,7 @@ impl Inbox {
         self.notes.with_starts = Vec::new();
         self.amendable = None;
         self.detach_replays();
+
         let has_dropped = self.handed.iter().any(Token::is_retained);
         let retained = self.retained.as_mut();
         let is_interrupted = retained.is_some_and(|pending| pending.on_detached(has_dropped));
@@ -485,6 +490,7 @@ impl Inbox {
                 returned.push((group, token.partition, token.offset));
             }
         }
+
         // A message that a group still waits for goes to another member. That covers QoS 1, and QoS
         // 2 that was not sent.
         self.inflight.retain(|_, flight| {
@@ -497,8 +503,10 @@ impl Inbox {
             returned.push((group, flight.partition, flight.offset));
             false
         });
+
         // Sort the records, because the group may reassign the first before it hears of the last.
         returned.sort_by_key(|(_, partition, offset)| (*partition, *offset));
+
         self.flow = Flow::default();
         self.pacing = Pacing::default();
         self.backlog = None;

@@ -74,6 +74,7 @@ impl Inbox {
         if self.flow.wanted > 0 && self.flow.lasting_allowance().spare >= self.flow.wanted {
             self.flow.wanted = 0;
         }
+
         let wanted = self.flow.wanted;
         let can_take = self.flow.can_take;
         let is_over = match self.flow.reservation.as_deref() {
@@ -86,6 +87,7 @@ impl Inbox {
         };
         self.flow.reservation.take_if(|_| is_over);
         self.flow.is_frugal = self.flow.is_frugal && self.flow.is_tight();
+
         let Some(excused_lag) = self.flow.excused_lag else {
             return;
         };
@@ -116,6 +118,7 @@ impl Inbox {
             let wait = budget.enter_lane(self.flow.has_read(), self.flow.wanted);
             self.flow.reservation = Some(Box::new(Reservation::Waiting(wait)));
         }
+
         let reservation = self.flow.reservation.as_deref();
         matches!(reservation, Some(Reservation::Waiting(_)))
     }
@@ -156,6 +159,7 @@ impl Inbox {
         if is_unused {
             (self.flow.reservation, self.flow.wanted) = (None, 0);
         }
+
         let is_needed = self.flow.reservation.is_some() || self.flow.is_tight();
         let is_about_to_take = self.flow.can_take && self.flow.is_waiting && self.queued() > 0;
         let useful = 2 * (self.flow.read_ahead() + CATCH_UP_READ_BYTES);
@@ -167,6 +171,7 @@ impl Inbox {
             is_relieved = self.streams().map(DeliveryStream::held).sum::<usize>() < held;
             self.flow.is_frugal |= is_relieved && is_idle;
         }
+
         self.settle();
         is_unused || is_relieved || self.flow.is_starved()
     }

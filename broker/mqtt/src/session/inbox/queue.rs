@@ -312,12 +312,14 @@ impl DeliveryQueue {
             self.is_full = true;
             return false;
         }
+
         let first = self.evicted.as_ref().and_then(|all| all.records().next());
         let evicted = self.evicted.as_mut();
         let Some(complete) = evicted.and_then(|evicted| evicted.pop(record)) else {
             return false;
         };
         self.evicted.take_if(|evicted| evicted.is_empty());
+
         if let Some(message) = message {
             self.enqueue(complete(message));
         } else if first.is_some_and(|(_, qos)| qos > QoS::AtMostOnce) {
@@ -345,6 +347,7 @@ impl DeliveryQueue {
         self.is_full = false;
         let due = self.passing.len() + self.windowed.len().min(batch.window);
         batch.taken.reserve(due.min(DELIVERIES_PER_CALL_MAX));
+
         while batch.taken.len() < batch.count_max && batch.bytes <= batch.bytes_max {
             let queue = match (self.passing.front(), self.next_windowed(batch.window)) {
                 (Some((first, _)), Some(second)) if second < *first => &mut self.windowed,
@@ -358,6 +361,7 @@ impl DeliveryQueue {
                 !self.is_overtaking(sequence, &delivery.message.topic),
                 "a message passes no earlier one of its topic (I-MQTT-7)"
             );
+
             unpin(&mut self.bytes, &delivery);
             if delivery.message.has_expired(&batch.time) {
                 if is_counted(&delivery) {
@@ -366,10 +370,12 @@ impl DeliveryQueue {
                 batch.expired.push(delivery.token);
                 continue;
             }
+
             batch.window -= usize::from(delivery.qos > QoS::AtMostOnce);
             batch.bytes += delivery.message.topic.len() + delivery.message.payload.len();
             batch.taken.push(delivery);
         }
+
         self.give_back_memory();
     }
 

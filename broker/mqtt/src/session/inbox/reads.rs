@@ -55,6 +55,7 @@ impl Inbox {
                 Err(until) => earliest = earliest.into_iter().chain(until).min(),
             }
         }
+
         if self.has_first_batch() {
             return Err(earliest);
         }
@@ -92,10 +93,12 @@ impl Inbox {
     ) -> Option<ReadCounts> {
         let mut allowance = self.flow.allowance();
         allowance.is_excused = self.is_excused() || self.pacing.holdup.may_lift();
+
         let partition = read.partition;
         let mut qos0 = self.qos0_offsets(&read, time);
         let (stream, retained) = self.stream_and_retained(id)?;
         let counts = stream.push_read(image, read, time, &mut allowance, retained);
+
         if id.is_none()
             && let (Some(backlog), Some(counts)) = (&mut self.backlog, &counts)
         {
@@ -107,6 +110,7 @@ impl Inbox {
         if id.is_none() && counts.as_ref().is_some_and(|counts| counts.queued > 0) {
             self.hold_backlog();
         }
+
         if allowance.has_spared {
             self.lift_window();
         }

@@ -185,6 +185,7 @@ impl DeliveryStream {
             }
             true
         };
+
         let follower = &mut self.follower;
         let advance = follower.read(image, read.partition, read.range, read.deliveries, enqueue)?;
         counts.reached = advance.reached;
