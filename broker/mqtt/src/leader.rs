@@ -226,8 +226,11 @@ impl LeaderAppends {
             birth_mark::remove(&mut append);
         }
         let routed = item.routed.as_ref();
-        let ticket = self.routes.append(partition, chain, append, routed).await;
-        let ticket = ticket.map(AccessTicket::Local);
+        let ticket = self
+            .routes
+            .append(partition, chain, append, routed)
+            .await
+            .map(AccessTicket::Local);
         Enqueued { ticket, follow_up }
     }
 }
@@ -239,8 +242,10 @@ impl Appender for LeaderAppends {
 
     fn is_unverifiable(&self, item: &Item) -> bool {
         let is_publish = !matches!(item.payload, Payload::Records(_));
-        let guard = item.guard.as_ref();
-        let guard = guard.filter(|guard| !guard.client.starts_with(LINK_CLIENT_PREFIX));
+        let guard = item
+            .guard
+            .as_ref()
+            .filter(|guard| !guard.client.starts_with(LINK_CLIENT_PREFIX));
         is_publish && guard.is_some_and(|guard| self.sessions.is_offline(&guard.client))
     }
 

@@ -173,7 +173,8 @@ impl<T> Trie<T> {
     pub(crate) fn common_prefix(&self) -> String {
         let mut node = &self.nodes[ROOT];
         let mut levels = Vec::new();
-        while let Some((level, child)) = node.sole_child().filter(|_| node.here.entries.is_empty())
+        while let Some((level, child)) = node.sole_child()
+            && node.here.entries.is_empty()
         {
             levels.push(level);
             node = &self.nodes[child];

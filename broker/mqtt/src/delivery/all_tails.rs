@@ -79,8 +79,10 @@ impl Deliverer {
     /// Returns the tails of all topics of `image` that a leading wildcard reaches.
     pub(crate) fn all_tails(self: &Arc<Self>, image: &Image) -> Arc<AllTails> {
         let mut last = self.kept_tails.last.lock();
-        let known = last.as_ref().map(|(all, _)| all.clone());
-        let known = known.filter(|all| all.version == image.version);
+        let known = last
+            .as_ref()
+            .map(|(all, _)| all.clone())
+            .filter(|all| all.version == image.version);
         let all = known.unwrap_or_else(|| Arc::new(self.open_all(image)));
         *last = Some((all.clone(), self.core.env.now()));
         all

@@ -46,8 +46,11 @@ impl ReadFilters {
     /// `None` if every record must be read.
     pub(crate) fn labels(&self, topic: &Topic) -> Option<&LabelFilters> {
         let is_whole = self.whole_levels.iter().any(|level| **level == *topic.name);
-        let needs_all = is_whole || (self.may_match_alias && topic.is_presence());
-        self.labels.as_ref().filter(|_| !needs_all)
+        if is_whole || (self.may_match_alias && topic.is_presence()) {
+            return None;
+        }
+
+        self.labels.as_ref()
     }
 }
 

@@ -102,20 +102,28 @@ impl Deliverer {
     pub(crate) fn skip_unmatched(&self, request: &ReadRequest, filters: &ReadFilters) -> Offset {
         let id = request.partition;
         let range = request.from..request.end.min(request.tail);
+        if range.is_empty() {
+            return request.from;
+        }
+
         let image = self.core.image();
-        let labels = image
+        let skipped = image
             .topic_by_id(id.topic)
-            .and_then(|topic| filters.labels(topic));
-        let skipped = labels.filter(|_| !range.is_empty()).and_then(|labels| {
-            let reader = self.core.reader(id).ok()?;
-            Some(reader.skip_unmatched(labels, range))
-        });
+            .and_then(|topic| filters.labels(topic))
+            .and_then(|labels| {
+                let reader = self.core.reader(id).ok()?;
+                Some(reader.skip_unmatched(labels, range))
+            });
+
         // The index answers for the routes that this node knows. If the node may lack a route
         // change, a real read must decide.
-        let knows_routes = |_: &Offset| {
+        let knows_routes = || {
             !self.core.may_be_fenced() && self.core.image().mqtt_routes.version() <= image.version
         };
-        skipped.filter(knows_routes).unwrap_or(request.from)
+        match skipped {
+            Some(offset) if knows_routes() => offset,
+            _ => request.from,
+        }
     }
 
     /// Waits for a permit for a catch-up read of the log, which lasts until the result is dropped.

@@ -56,7 +56,9 @@ impl Publisher {
         let (target, due_ms) = self.delayed.schedule_for(from.client_id, &publish.topic)?;
         let kind = PublishKind::new(publish.qos, publish.retain);
         let envelope = Envelope {
-            note: (from.rights).and_then(|rights| rights.retained_note(target, kind)),
+            note: from
+                .rights
+                .and_then(|rights| rights.retained_note(target, kind)),
             publish: Publish {
                 topic: target.to_owned(),
                 ..publish.clone()
@@ -66,7 +68,10 @@ impl Publisher {
             client_id: from.client_id.into(),
             address: from.address,
             accepted_ms: self.delayed.accepted_ms(&publish.topic, due_ms),
-            user: (self.rules.as_ref()).map(|rules| rules.author_of(from.user).clone()),
+            user: self
+                .rules
+                .as_ref()
+                .map(|rules| rules.author_of(from.user).clone()),
         };
 
         self.check_fits(&envelope)?;

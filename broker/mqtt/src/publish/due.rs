@@ -223,8 +223,9 @@ impl LaneRound<'_> {
     ) -> Result<Destination, PublishError> {
         let publisher = self.publisher;
         let topic = envelope.publish.topic.as_str();
-        let Some(rules) = publisher.rules.as_ref().filter(|_| envelope.user.is_some()) else {
-            return publisher.destination(caller, topic, None).await;
+        let rules = match &publisher.rules {
+            Some(rules) if envelope.user.is_some() => rules,
+            _ => return publisher.destination(caller, topic, None).await,
         };
 
         loop {
@@ -362,11 +363,17 @@ impl LaneRound<'_> {
         let admitted = publisher
             .retained
             .admit(&mut publish, &envelope.client_id, false);
-        let candidate = admitted.await?.filter(|_| !destination.is_dead_letter());
+        let mut candidate = admitted.await?;
+        if destination.is_dead_letter() {
+            candidate = None;
+        }
+
         let author = PublishAuthor::of_delayed(envelope);
         let identity = Some(self.term.identity(self.lane, planned.id));
-        let append = publisher.append_of(&publish, destination, author, identity, Ack::Durable)?;
-        let append = append.with_doubt(planned.doubt);
+        let append = publisher
+            .append_of(&publish, destination, author, identity, Ack::Durable)?
+            .with_doubt(planned.doubt);
+
         let enqueued = publisher.enqueue(&to, append, candidate, None).await?;
         publisher.report_invalid(destination, &envelope.client_id, &publish.topic);
         Ok(MessageTicket(

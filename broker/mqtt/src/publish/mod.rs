@@ -357,8 +357,9 @@ impl Publisher {
 
         if let Some(meter) = sender.meter {
             let bytes = publish.topic.len() + publish.payload.len();
-            let pause = meter.charge(Rate::ProducedBytes, bytes as u64);
-            let pause = pause.max(meter.charge(Rate::MqttMessages, 1));
+            let pause = meter
+                .charge(Rate::ProducedBytes, bytes as u64)
+                .max(meter.charge(Rate::MqttMessages, 1));
             if !pause.is_zero() {
                 self.core.env.sleep(pause).await;
             }
@@ -410,9 +411,15 @@ impl Publisher {
             let admitted = self
                 .retained
                 .admit(&mut publish, client_id, sender.must_keep_retain);
-            let candidate = admitted.await?.filter(|_| !destination.is_dead_letter());
-            let rights = rights.filter(|_| candidate.is_some());
-            let note = rights.and_then(|rights| rights.retained_note(&publish.topic, kind));
+            let mut candidate = admitted.await?;
+            if destination.is_dead_letter() {
+                candidate = None;
+            }
+
+            let note = match rights {
+                Some(rights) if candidate.is_some() => rights.retained_note(&publish.topic, kind),
+                _ => None,
+            };
             let author = PublishAuthor {
                 client_id,
                 user: Some(&user),

@@ -143,9 +143,11 @@ impl Group {
         let follower = &mut state.follower;
         let ledger = &mut state.ledger;
         let parking = &state.parking;
-        for (id, _) in open.tails.partitions().filter(|_| !state.is_new) {
-            if let Some(left) = ledger.fetch_offset(id) {
-                follower.park_at(id, left);
+        if !state.is_new {
+            for (id, _) in open.tails.partitions() {
+                if let Some(left) = ledger.fetch_offset(id) {
+                    follower.park_at(id, left);
+                }
             }
         }
 
@@ -271,9 +273,11 @@ impl Group {
         let image = self.deliverer.core.image();
         let how = self.deliverer.scan_in(&image, request.partition)?;
         let filter = filter_of(&self.name);
+        let wants_aliases = !presence::is_name(filter);
+
         let mut found = Prefetched::new(request.partition, chunk.next, &self.deliverer.memory);
         scan(&how, chunk, request.from, &mut String::new(), |scanned| {
-            let alias = scanned.alias().filter(|_| !presence::is_name(filter));
+            let alias = if wants_aliases { scanned.alias() } else { None };
             let aliased = alias.as_deref().map(|alias| scanned.named(alias));
             let scanned = aliased.as_ref().unwrap_or(scanned);
             if !topic::matches(filter, scanned.topic) {

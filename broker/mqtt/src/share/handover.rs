@@ -185,7 +185,11 @@ impl Parking {
 
     /// Returns the hand-over that a checkpoint must carry now.
     pub(super) fn to_store(&self) -> Option<Handover> {
-        self.handover.clone().filter(|_| self.is_parked)
+        if !self.is_parked {
+            return None;
+        }
+
+        self.handover.clone()
     }
 
     /// Lets the waiting rolls continue.

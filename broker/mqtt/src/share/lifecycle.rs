@@ -233,18 +233,19 @@ impl Lifecycle<'_> {
             state.is_dirty |= kind != GroupRecordKind::Checkpoint;
 
             // A position that is merged with another one is no longer exact.
-            state.parking.set(value.handover.filter(|_| !state.exists));
+            let handover = if state.exists { None } else { value.handover };
+            state.parking.set(handover);
             if !std::mem::replace(&mut state.exists, true) {
                 state.ledger = Ledger::new(&value.partitions, SHARE_OUTSTANDING_MAX);
                 state.in_progress = value.in_progress;
                 continue;
             }
 
-            let starts = value
+            let starts: BTreeMap<_, _> = value
                 .partitions
                 .iter()
-                .map(|progress| (progress.partition, progress.start()));
-            let starts: BTreeMap<_, _> = starts.collect();
+                .map(|progress| (progress.partition, progress.start()))
+                .collect();
             for partition in state.ledger.partitions().collect::<Vec<_>>() {
                 state.fall_behind(partition);
                 let start = starts.get(&partition).copied();
@@ -476,8 +477,8 @@ impl Lifecycle<'_> {
         self.stored_nodes
             .retain(|node| checkpoint.nodes.contains(node));
         let value = |of: GroupRecordKind| (of == kind).then(|| checkpoint.encode(kind));
-        let records = self.stored.iter().map(|of| group.record(*of, value(*of)));
-        let records = records.chain(group.state.lock().takes.record(&group.name));
+        let checkpoints = self.stored.iter().map(|of| group.record(*of, value(*of)));
+        let records = checkpoints.chain(group.state.lock().takes.record(&group.name));
         let appended = group.append(coordinator, records.collect()).await;
         drop(order);
 

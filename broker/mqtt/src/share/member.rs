@@ -144,7 +144,11 @@ impl Member {
     /// Returns the client's in-flight window if it limits the member's credit with the shared
     /// subscription. A subscription of QoS 0 has no such limit.
     fn window(&self, options: Options) -> Option<WindowRule> {
-        self.window.filter(|_| options.qos > QoS::AtMostOnce)
+        if options.qos == QoS::AtMostOnce {
+            return None;
+        }
+
+        self.window
     }
 
     /// Tells the shared subscription that the member can take `room` more messages of `bytes` in

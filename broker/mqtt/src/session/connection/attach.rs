@@ -214,7 +214,10 @@ impl Connections {
                 mount_point: mount_point.clone(),
                 expiry_s,
                 will: request.will.clone().map(Box::new),
-                will_origin: (request.will.as_ref()).and_then(|_| self.wills.losses.origin()),
+                will_origin: request
+                    .will
+                    .as_ref()
+                    .and_then(|_| self.wills.losses.origin()),
                 session_present,
                 hands_over: request.hands_over,
             });
@@ -275,7 +278,7 @@ impl Connections {
                     .regrant(entry, &mut PresentEnds::default()),
             )
             .await;
-            if let Some(rights) = rights.filter(|_| session_present) {
+            if session_present && let Some(rights) = rights {
                 Box::pin(self.subscriptions.report_all_withheld(entry, &rights)).await;
             }
         }

@@ -158,8 +158,11 @@ impl CatchUp<'_> {
 
         let id = request.partition;
         let log_start = || Some(deliverer.core.reader(id).ok()?.ends().log_start);
-        let unread = matcher.unread.take(id, request.from);
-        let chunk = match unread.filter(|_| log_start().is_some_and(|at| at <= request.from)) {
+        let mut unread = matcher.unread.take(id, request.from);
+        if unread.is_some() && log_start().is_none_or(|start| start > request.from) {
+            unread = None;
+        }
+        let chunk = match unread {
             Some(chunk) => chunk,
             None => match deliverer
                 .read_behind(&request, &matcher.filters, bytes_max)
@@ -319,9 +322,11 @@ impl CatchUp<'_> {
             (Dropped::Expired, counts.expired),
             (Dropped::Behind, counts.shed),
         ];
-        let all = unsent.into_iter().chain(skipped);
-        let all = all.filter(|(_, count)| *count > 0);
-        all.map(|(why, count)| DroppedRecords { why, count, id })
+        unsent
+            .into_iter()
+            .chain(skipped)
+            .filter(|(_, count)| *count > 0)
+            .map(|(why, count)| DroppedRecords { why, count, id })
             .collect()
     }
 }

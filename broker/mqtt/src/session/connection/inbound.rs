@@ -74,8 +74,8 @@ impl Session {
             return None;
         }
 
-        let known = self.known_destination(&first.topic, PublishKind::new(qos, false));
-        let known = known.ok()?.ok()?;
+        let kind = PublishKind::new(qos, false);
+        let known = self.known_destination(&first.topic, kind).ok()?.ok()?;
         if known.has_costly_check(&first.payload) {
             return None;
         }
@@ -260,10 +260,13 @@ impl Session {
             let known = state.inbound().get(&publish.packet_id).copied();
             (state.caller().clone(), known)
         };
-        match known.filter(|_| publish.qos == QoS::ExactlyOnce) {
-            Some(known) if known.is_stored => return Ok(self.nothing_appended(publish.qos)),
-            Some(_) => _ = self.release_inner(publish.packet_id).await?,
-            None => {}
+        if publish.qos == QoS::ExactlyOnce
+            && let Some(known) = known
+        {
+            if known.is_stored {
+                return Ok(self.nothing_appended(publish.qos));
+            }
+            self.release_inner(publish.packet_id).await?;
         }
 
         rules.audit_denial(&caller, "write", &publish.topic);
@@ -487,10 +490,11 @@ impl Session {
         let has_marks = self.connections.sessions.has_intent_marks();
         let names_partition = self.connections.core.image().feature_level >= FeatureLevel::V3;
         let build = |state: &mut SessionState| {
-            let known = state
-                .inbound()
-                .get(&stored.packet_id)
-                .filter(|_| names_partition);
+            let known = if names_partition {
+                state.inbound().get(&stored.packet_id)
+            } else {
+                None
+            };
             let intent = Intent {
                 sequence: stored.sequence,
                 is_stored: false,

@@ -68,9 +68,10 @@ impl Session {
             if !connections.presence.is_on() {
                 return Ok(());
             }
-            is_own
-                .then(|| connections.events.open_event(entry, &mut state))
-                .flatten()
+            if !is_own {
+                return Err(ConnectError::Unavailable);
+            }
+            connections.events.open_event(entry, &mut state)
         };
         let event = event.ok_or(ConnectError::Unavailable)?;
 

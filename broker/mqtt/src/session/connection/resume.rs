@@ -88,8 +88,9 @@ impl Connections {
 
             let qos = flight.qos;
             let is_shared = matches!(flight.source, InflightSource::Shared(_));
-            let delivery = message.map(|message| redelivery(flight, message));
-            let delivery = delivery.filter(|again| self.is_inside(entry, again));
+            let delivery = message
+                .map(|message| redelivery(flight, message))
+                .filter(|again| self.is_inside(entry, again));
             let phase = match delivery.filter(|again| self.may_resend(entry, again, is_shared)) {
                 Some(delivery) => OutboundPhase::Published(delivery),
                 None if qos == QoS::ExactlyOnce => {
@@ -244,16 +245,18 @@ pub(crate) fn as_subscribed(
     id: PartitionId,
     message: Arc<Message>,
 ) -> Arc<Message> {
-    let is_presence = |_: &String| {
-        let image = deliverer.core.image();
-        image
-            .presence_topic()
-            .is_some_and(|topic| topic.id == id.topic)
-    };
-    let alias = presence::alias(&message.topic, &message.payload);
-    let Some(alias) = alias.filter(is_presence) else {
+    let Some(alias) = presence::alias(&message.topic, &message.payload) else {
         return message;
     };
+    let is_presence = deliverer
+        .core
+        .image()
+        .presence_topic()
+        .is_some_and(|topic| topic.id == id.topic);
+    if !is_presence {
+        return message;
+    }
+
     let state = entry.state.lock();
     let is_subscribed = |name: &str| {
         let mut filters = state

@@ -114,8 +114,7 @@ impl Session {
 
         let destination = {
             let publisher = &self.connections.publisher;
-            let rights = rights.as_deref();
-            let rights = rights.map(|rights| rights.for_publish(kind));
+            let rights = rights.as_deref().map(|rights| rights.for_publish(kind));
             publisher
                 .destination(&caller, mqtt_topic, rights.as_deref())
                 .await?

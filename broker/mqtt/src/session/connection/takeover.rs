@@ -42,7 +42,11 @@ impl Session {
     /// [`Session::superseded`].
     pub fn moved_to(&self) -> Option<BrokerId> {
         let state = self.entry.state.lock();
-        state.moved_to().filter(|_| state.epoch() == self.epoch)
+        if state.epoch() != self.epoch {
+            return None;
+        }
+
+        state.moved_to()
     }
 
     /// Whether a publish may have to wait in [`Session::follow`] or [`Session::confirm_after_stall`].

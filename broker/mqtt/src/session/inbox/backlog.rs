@@ -150,8 +150,11 @@ impl Backlog {
     fn follow(&mut self, stream: &DeliveryStream) {
         let size = &mut self.size;
         self.counted.retain(|partition, counted| {
-            let next = stream.follower.position(*partition);
-            let next = next.filter(|_| stream.follower.is_behind(*partition));
+            let next = match stream.follower.position(*partition) {
+                Some(next) if stream.follower.is_behind(*partition) => Some(next),
+                _ => None,
+            };
+
             let is_passed = |entry: &BacklogEntry| next.is_none_or(|next| entry.offset < next);
             let passed = counted.entries.partition_point(is_passed);
             for entry in counted.entries.drain(..passed) {
@@ -171,9 +174,11 @@ impl Backlog {
     /// Whether the session's backlog could exceed the limits if every unread record matched. If
     /// not, the log need not be read to count the backlog.
     fn is_worth_counting(&self, stream: &DeliveryStream) -> bool {
-        let ahead = stream.follower.behind();
-        let ahead = ahead.map(|(tail, next)| usize::try_from(tail.begun().0 - next.0).unwrap_or(0));
-        let at_most = ahead.fold(stream.queue.pinned(), usize::saturating_add);
+        let at_most = stream
+            .follower
+            .behind()
+            .map(|(tail, next)| usize::try_from(tail.begun().0 - next.0).unwrap_or(0))
+            .fold(stream.queue.pinned(), usize::saturating_add);
         let lacks_qos0 = |max| self.is_qos0_late && at_most > max && self.counted_qos0() < max;
         self.limits.bytes.is_some()
             || self.limits.messages.is_some_and(|max| at_most > max)
@@ -335,8 +340,10 @@ impl Inbox {
                 .map(|(_, delivery)| time.age_ms(delivery.message.timestamp_ms));
             let age_ms = holdup.extend_age_limit(age_ms, ages_ms);
 
-            let kept = backlog.oldest_ms.filter(|_| is_excused);
-            let oldest_ms = kept.unwrap_or_else(|| time.cutoff_ms(age_ms));
+            let oldest_ms = match backlog.oldest_ms {
+                Some(kept) if is_excused => kept,
+                _ => time.cutoff_ms(age_ms),
+            };
             backlog.oldest_ms = Some(oldest_ms);
             self.own.queue.remove(|_, delivery| {
                 let is_old = delivery.token.is_from_own_follower()
@@ -379,8 +386,10 @@ impl Inbox {
             }
         }
 
-        let mut counted = backlog.counted.iter();
-        let (partition, counted) = counted.find(|(_, counted)| counted.end < counted.target)?;
+        let (partition, counted) = backlog
+            .counted
+            .iter()
+            .find(|(_, counted)| counted.end < counted.target)?;
         Some((*partition, counted.end))
     }
 

@@ -26,9 +26,11 @@ pub(crate) enum Violation {
 impl Inbox {
     /// Returns the unsent QoS 1 and 2 records of the plain subscriptions.
     pub(crate) fn counted(&self) -> impl Iterator<Item = (PartitionId, Offset)> {
-        let handed = self.handed.iter();
-        let handed = handed.filter(|token| matches!(token.origin, Origin::OwnFollower));
-        let handed = handed.map(|token| (token.partition, token.offset));
+        let handed = self
+            .handed
+            .iter()
+            .filter(|token| matches!(token.origin, Origin::OwnFollower))
+            .map(|token| (token.partition, token.offset));
         self.own.queue.counted().chain(handed)
     }
 
@@ -44,7 +46,10 @@ impl Inbox {
     /// Checks that no position passes a message that was `unsent` when the connection ended.
     pub(crate) fn check_detached(&self, unsent: &[(PartitionId, Offset)]) -> Result<(), Violation> {
         let follower = &self.own.follower;
-        if (unsent.iter()).any(|(id, offset)| follower.position(*id) > Some(*offset)) {
+        if unsent
+            .iter()
+            .any(|(id, offset)| follower.position(*id) > Some(*offset))
+        {
             return Err(Violation::PassedMessage);
         }
         Ok(())

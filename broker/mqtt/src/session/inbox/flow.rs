@@ -103,7 +103,9 @@ impl Flow {
     }
 
     pub(super) fn is_tight(&self) -> bool {
-        (self.lease.as_ref()).is_some_and(|lease| is_tight(lease.share()))
+        self.lease
+            .as_ref()
+            .is_some_and(|lease| is_tight(lease.share()))
     }
 
     /// Whether the session can go on only once it gets memory.
@@ -143,8 +145,9 @@ impl Flow {
         }
 
         let takeable = self.open_window.saturating_mul(self.recent_message);
-        let floor = takeable.max(2 * self.recent_batch);
-        let floor = floor.clamp(DELIVERY_FLOOR_BYTES, SMALL_DELIVERY_BYTES);
+        let floor = takeable
+            .max(2 * self.recent_batch)
+            .clamp(DELIVERY_FLOOR_BYTES, SMALL_DELIVERY_BYTES);
         // In a tight share, a read brings only what the client can take at once. Its memory is soon
         // free again, so that the next session can make a read that is worth its cost too.
         let (read_ahead, read_max) = if is_tight {
@@ -210,11 +213,12 @@ impl Flow {
     }
 
     fn charge(&mut self, bytes: usize) {
-        let Some(budget) = self.budget.as_ref().filter(|_| bytes != self.charged) else {
-            return;
-        };
-        budget.charge_stalled(self.charged, bytes);
-        self.charged = bytes;
+        if let Some(budget) = &self.budget
+            && bytes != self.charged
+        {
+            budget.charge_stalled(self.charged, bytes);
+            self.charged = bytes;
+        }
     }
 }
 

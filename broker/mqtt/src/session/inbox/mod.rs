@@ -199,8 +199,10 @@ impl Inbox {
 
         let allowance = self.flow.lasting_allowance();
         let room = self.own.queue.room(&allowance) as u64;
-        let bytes = allowance.spare.max(allowance.floor);
-        let bytes = bytes.min(allowance.read_ahead.max(BATCH_BYTES_MAX)) as u64;
+        let bytes = allowance
+            .spare
+            .max(allowance.floor)
+            .min(allowance.read_ahead.max(BATCH_BYTES_MAX)) as u64;
         let free_max = self.left_for_groups(free + self.flow.withheld) as u64;
         let free = free_max.saturating_sub(self.flow.withheld as u64);
 

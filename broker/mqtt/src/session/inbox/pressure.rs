@@ -105,9 +105,13 @@ impl Inbox {
     /// Arranges for the session to be woken if it is about to wait because it lacks memory. Returns
     /// whether it waits in a lane, for which the caller uses [`Inbox::poll_lane`].
     pub(crate) fn await_memory(&mut self) -> bool {
-        let Some(budget) = self.flow.budget.as_ref().filter(|_| self.flow.is_starved()) else {
+        let Some(budget) = &self.flow.budget else {
             return false;
         };
+        if !self.flow.is_starved() {
+            return false;
+        }
+
         budget.note_starved();
         if self.flow.wanted > 0
             && self.flow.can_take

@@ -308,7 +308,10 @@ impl DeliveryQueue {
         message: Option<Arc<Message>>,
         allowance: &mut Allowance,
     ) -> bool {
-        if (message.as_ref()).is_some_and(|message| !allowance.admit(message, self.cost())) {
+        if message
+            .as_ref()
+            .is_some_and(|message| !allowance.admit(message, self.cost()))
+        {
             self.is_full = true;
             return false;
         }
@@ -439,12 +442,18 @@ impl DeliveryQueue {
     /// Returns the partitions and offsets of the queued log records that the session's stored
     /// position must not pass, because the messages have not been sent.
     pub(super) fn unsent(&self) -> impl Iterator<Item = (PartitionId, Offset)> {
-        let pinned = self.windowed().map(|delivery| &delivery.token);
-        let pinned = pinned.filter(|token| token.is_from_own_follower());
-        let evicted = self.evicted.iter().flat_map(|evicted| evicted.records());
-        let evicted = evicted.filter(|(_, qos)| self.is_ordered || *qos > QoS::AtMostOnce);
-        let pinned = pinned.map(|token| (token.partition, token.offset));
-        pinned.chain(evicted.map(|(record, _)| record))
+        let pinned = self
+            .windowed()
+            .map(|delivery| &delivery.token)
+            .filter(|token| token.is_from_own_follower())
+            .map(|token| (token.partition, token.offset));
+        let evicted = self
+            .evicted
+            .iter()
+            .flat_map(|evicted| evicted.records())
+            .filter(|(_, qos)| self.is_ordered || *qos > QoS::AtMostOnce)
+            .map(|(record, _)| record);
+        pinned.chain(evicted)
     }
 
     pub(super) fn unsent_count(&self) -> usize {
@@ -458,8 +467,10 @@ impl DeliveryQueue {
 
     /// Returns the records of [`Self::unsent_count`] that are still queued or evicted.
     pub(super) fn counted(&self) -> impl Iterator<Item = (PartitionId, Offset)> {
-        let pinned = self.windowed().filter(|delivery| is_counted(delivery));
-        let pinned = pinned.map(|delivery| (delivery.token.partition, delivery.token.offset));
+        let pinned = self
+            .windowed()
+            .filter(|delivery| is_counted(delivery))
+            .map(|delivery| (delivery.token.partition, delivery.token.offset));
         let evicted = self.evicted.iter().flat_map(|evicted| evicted.records());
         pinned.chain(evicted.filter_map(|(record, qos)| (qos > QoS::AtMostOnce).then_some(record)))
     }
@@ -485,5 +496,8 @@ fn unpin(bytes: &mut PinnedBytes, delivery: &Delivery) {
 }
 
 fn shared_bytes(delivery: &Delivery) -> usize {
-    (delivery.charge.as_ref()).map_or(0, |_| delivery.message.payload.len())
+    delivery
+        .charge
+        .as_ref()
+        .map_or(0, |_| delivery.message.payload.len())
 }

@@ -60,7 +60,10 @@ impl Inbox {
             return Err(earliest);
         }
         let next = self.own.next_read(image, now, &allowance, may_follow);
-        if (next.as_ref()).is_ok_and(|job| job.matcher.bytes_max < CATCH_UP_READ_BYTES) {
+        if next
+            .as_ref()
+            .is_ok_and(|job| job.matcher.bytes_max < CATCH_UP_READ_BYTES)
+        {
             self.excuse();
         }
         next.map_err(|until| earliest.into_iter().chain(until).min())
@@ -69,7 +72,10 @@ impl Inbox {
     /// Returns the read that must finish before any message is handed out, because the session's
     /// backlog has limits and is not counted yet. Call this after [`Inbox::trim_backlog`].
     pub(crate) fn read_for_backlog(&mut self, now: impl FnOnce() -> Duration) -> Option<NextJob> {
-        self.backlog.as_ref().filter(|_| !self.is_excused())?;
+        if self.backlog.is_none() || self.is_excused() {
+            return None;
+        }
+
         let purpose = if !self.own.queue.has_evicted() {
             let (partition, from) = self.next_to_count()?;
             ReadPurpose::Count(ReadRequest::unbounded(partition, from))
