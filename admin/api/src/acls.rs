@@ -100,6 +100,7 @@ pub(super) async fn denials(call: Call) -> Reply {
 pub(super) async fn add(mut call: Call) -> Reply {
     let security = call.security()?;
     let AddRules { acls, dry_run } = call.json(LIST_BODY_BYTES_MAX).await?;
+
     let authorizer = security.authorizer().clone();
     let prepared = call.blocking(move || {
         let acls = parse(Rules { acls }, |acl| {
@@ -110,6 +111,7 @@ pub(super) async fn add(mut call: Call) -> Reply {
         Ok::<_, Rejection>((closed, withheld, acls))
     });
     let (closed_topics, withheld_metrics, acls) = prepared.await??;
+
     let authorizer = security.authorizer();
     let count = acls.len();
     let added = if dry_run {
@@ -119,6 +121,7 @@ pub(super) async fn add(mut call: Call) -> Reply {
     } else {
         authorizer.create_acls(&call.caller, acls).await?
     };
+
     Ok(as_json(&RulesAdded {
         added,
         existing: count.saturating_sub(added),
@@ -148,6 +151,7 @@ pub(super) fn check(call: &Call) -> Reply {
     let security = call.security()?;
     // The users must be loaded, or the check would ignore their roles.
     security.users().check_held()?;
+
     let query: CheckQuery = call.query()?;
     let principal = api::principal(&query.principal).map_err(Rejection::Invalid)?;
     let operation = api::operation(&query.operation).map_err(Rejection::Invalid)?;
@@ -159,12 +163,14 @@ pub(super) fn check(call: &Call) -> Reply {
         login_rights: None,
         user_id: None,
     };
+
     let check = |target| security.authorizer().check(&subject, operation, target);
     let mut decision = check(target);
     // A right to the cluster includes the cluster's metrics.
     if !decision.is_allowed && target == CheckTarget::Kafka(Resource::Metrics) {
         decision = check(CheckTarget::Kafka(Resource::Cluster));
     }
+
     Ok(as_json(&Checked {
         allowed: decision.is_allowed,
         partly: decision.is_partial,

@@ -83,6 +83,7 @@ impl FoundFields {
         if self.path_bytes > PATHS_BYTES_MAX || self.texts.len() == ALL_FIELDS_MAX {
             return None;
         }
+
         let mut descend = |name: &str, child| match path {
             Some(path) => self.collect(Some(&format!("{path}.{name}")), child),
             None => self.collect(Some(name), child),
@@ -100,6 +101,7 @@ impl FoundFields {
             Value::String(text) => text,
             other => other.to_string(),
         };
+
         self.texts.extend(path.map(|path| (path.to_owned(), text)));
         Some(())
     }

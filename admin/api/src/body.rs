@@ -152,6 +152,7 @@ impl Budgets {
         if bytes > bytes_max {
             return Err(Rejection::TooLarge(bytes_max));
         }
+
         let charge = (bytes * VALUE_BYTES).min(bytes_max);
         let budget = if charge > BODY_BYTES_MAX {
             &self.large

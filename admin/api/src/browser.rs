@@ -60,6 +60,7 @@ pub(super) fn check(
     let host = text("host").unwrap_or_default();
     let origin = text("origin");
     let is_listed = |name: &str| names.iter().any(|one| one.eq_ignore_ascii_case(name));
+
     if let Some(origin) = origin {
         let authority = origin.split_once("://").map(|(_, authority)| authority);
         // A reverse proxy may have replaced `Host`.
@@ -76,15 +77,18 @@ pub(super) fn check(
             return Err(Rejection::OtherSite);
         }
     }
+
     if FOR_SCRIPTS.contains(&path) {
         return Ok(());
     }
+
     // An image or script tag of another site cannot read the answer, but its request would count as
     // a failed login.
     let is_embedded = text("sec-fetch-mode").is_some_and(|mode| mode == "no-cors");
     if is_embedded && text("sec-fetch-site").is_some_and(|site| site.ends_with("-site")) {
         return Err(Rejection::OtherSite);
     }
+
     let is_browser = origin.is_some()
         || text("referer").is_some()
         || text("sec-fetch-site").is_some()

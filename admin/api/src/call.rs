@@ -227,10 +227,12 @@ impl Call {
         if self.is_allowed_on_cluster(Operation::Alter)? {
             return self.json(LIST_BODY_BYTES_MAX).await;
         }
+
         let exhausted = |text: String| Rejection::from(mqtt_api::Error::Exhausted(text));
         let meter = self.broker()?.quotas().connect(&self.caller);
         let meter = meter.map_err(|error| exhausted(error.to_string()))?;
         let body = self.json(CLIENT_BODY_BYTES_MAX).await?;
+
         let charges = [
             (Rate::ProducedBytes, self.body_bytes as u64),
             (Rate::MqttMessages, mqtt_messages),
@@ -241,6 +243,7 @@ impl Call {
             let wait_ms = debt.as_millis() + 1;
             return Err(exhausted(format!("quota exceeded: retry in {wait_ms} ms")));
         }
+
         for (rate, amount) in charges {
             meter.charge(rate, amount);
         }

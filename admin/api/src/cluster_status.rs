@@ -72,6 +72,7 @@ pub(crate) fn nodes(image: &Image, quorum: &QuorumStatus) -> Value {
     for broker in image.brokers.values().filter(|broker| !broker.removed) {
         nodes.entry(broker.id).or_default().1 = Some(broker);
     }
+
     let shown = nodes.into_iter().map(|(id, (member, broker))| {
         let holdings = broker
             .filter(|broker| broker.roles.broker)

@@ -50,6 +50,7 @@ impl File {
             (header::VARY, "Accept"),
             (header::ETAG, &tag),
         ];
+
         if cached.is_some_and(|tags| tags.contains(&tag)) {
             (StatusCode::NOT_MODIFIED, headers).into_response()
         } else {

@@ -32,6 +32,7 @@ async fn check_and_serve(session: Arc<AdminConnection>, request: Request<Incomin
     if let Err(rejection) = browser::check(path, &head.headers, names, session.is_secured) {
         return closing(rejection.into_response());
     }
+
     // An unknown path is protected too.
     let access = route.map_or(Access::Read, |route| route.access);
     let needs = access.needs();
@@ -47,6 +48,7 @@ async fn check_and_serve(session: Arc<AdminConnection>, request: Request<Incomin
     if is_authorized {
         session.note_authorized();
     }
+
     let is_unproven = access == Access::Publish && session.is_secured;
     let response = match route {
         Some(route) => {
@@ -55,6 +57,7 @@ async fn check_and_serve(session: Arc<AdminConnection>, request: Request<Incomin
         }
         None => Rejection::NoRoute.into_response(),
     };
+
     // Any user reaches the handler of a publish, so only a successful publish proves a right.
     if is_authorized && (!is_unproven || response.status().is_success()) {
         response

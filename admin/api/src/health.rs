@@ -178,6 +178,7 @@ async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<Attention> 
             _ => asked.push((node, env.start("health", status_of(admin.clone(), node)))),
         }
     }
+
     let deadline = env.now() + ANSWER_WAIT;
     for (node, answer) in asked {
         let left = deadline.saturating_sub(env.now());
@@ -198,6 +199,7 @@ async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<Attention> 
         let predicate = format!("is down or does not report: {why}");
         faults.push(Attention::of_node(node, Severity::Degraded, &predicate));
     }
+
     faults
 }
 
@@ -208,6 +210,7 @@ pub(super) async fn health(call: Call) -> Reply {
         faults_of_others(&admin, here),
         comparison::differences(here)
     );
+
     let me = here.core.node_id();
     if here.metadata.status().leader.is_none() {
         let text = "The metadata quorum has no leader".to_owned();
@@ -219,6 +222,7 @@ pub(super) async fn health(call: Call) -> Reply {
     }
     // The metadata of a node that is not ready may be outdated.
     found.extend(not_ready(me, Severity::Impaired, &here.core.readiness()));
+
     let image = here.core.image();
     found.splice(..0, sidelined(&image));
     let counts = Counts::of(&image);
@@ -247,12 +251,14 @@ pub(super) async fn health(call: Call) -> Reply {
     ] {
         found.extend(partitions(count, severity, state));
     }
+
     found.extend(degraded(me, &faults_of(here)));
     found.extend(advisories(me, &advisory::of_node(here)));
     found.extend(differences.iter().map(|difference| {
         let predicate = difference.predicate();
         Attention::of_node(difference.node, Severity::Degraded, &predicate).into_advisory()
     }));
+
     let env = &here.core.env;
     let steps = [
         last_clock_step(&env.timeline()),
@@ -261,6 +267,7 @@ pub(super) async fn health(call: Call) -> Reply {
     for text in steps.into_iter().flatten() {
         found.push(Attention::of_cluster(Kind::Clock, Severity::Note, text));
     }
+
     let rights = call.rights()?;
     for finding in &mut found {
         rights.redact_text(&mut finding.text);
@@ -268,6 +275,7 @@ pub(super) async fn health(call: Call) -> Reply {
             finding.severity = Severity::Note;
         }
     }
+
     Ok(as_json(&Health::of(found, predates_advisories(&call))))
 }
 
@@ -281,6 +289,7 @@ impl Health {
             Some(Severity::Degraded) => Verdict::Degraded,
             Some(Severity::Note) | None => Verdict::Healthy,
         };
+
         let mut reasons = Vec::new();
         let mut notes = Vec::new();
         for finding in &attention {
@@ -291,6 +300,7 @@ impl Health {
                 reasons.push(finding.text.clone());
             }
         }
+
         Self {
             verdict,
             reasons,

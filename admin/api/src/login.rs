@@ -126,6 +126,7 @@ impl Grant {
         if is_expired || self.admitted.check().is_some() {
             return Err(LoginError::BadCredentials.into());
         }
+
         let authorizer = self.security.authorizer();
         let Some(operation) = self
             .access

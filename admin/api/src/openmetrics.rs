@@ -32,6 +32,7 @@ fn encode_family(out: &mut String, family: &MetricFamily) {
     };
     let _ = writeln!(out, "# TYPE {name} {kind}");
     let _ = writeln!(out, "# HELP {name} {}", escaped(family.help()));
+
     for metric in family.get_metric() {
         match family.get_field_type() {
             MetricType::COUNTER => {
@@ -62,6 +63,7 @@ fn encode_histogram(out: &mut String, name: &str, metric: &Metric) {
             step.cumulative_count() as f64,
         );
     }
+
     let count = histogram.get_sample_count() as f64;
     sample(out, &bucket, metric, Some("+Inf"), count);
     sample(out, &format!("{name}_count"), metric, None, count);

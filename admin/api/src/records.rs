@@ -131,10 +131,12 @@ impl Query {
             (None, Some(_), Some(_)) => return invalid("a partition needs a topic, not a filter"),
             _ => return invalid("give either a topic or a filter"),
         };
+
         let wait_ms = parsed("wait_ms", self.wait_ms)?.unwrap_or(0);
         if wait_ms > WAIT_MS_MAX {
             return invalid(&format!("wait_ms must be at most {WAIT_MS_MAX}"));
         }
+
         let paths = self.fields.iter().flat_map(|list| list.split(','));
         // One path above the limit is enough for the search to be rejected.
         let paths = paths
@@ -154,12 +156,14 @@ impl Query {
             bytes_max: parsed("bytes_max", self.bytes_max)?.unwrap_or(usize::MAX),
             search,
         };
+
         if (wait_ms > 0 || read.until.is_some()) && read.start.is_backward() {
             return invalid("only a forward read takes wait_ms or until");
         }
         if wait_ms > 0 && read.until.is_some() {
             return invalid("give only one of wait_ms and until");
         }
+
         Ok((read, Duration::from_millis(wait_ms)))
     }
 }
@@ -170,10 +174,12 @@ pub(super) async fn read(mut call: Call) -> Reply {
     if query.field.is_some() || query.step_ms.is_some() || query.merged.is_some() {
         return invalid("only a summary takes field, step_ms or merged");
     }
+
     let has_all_fields = parsed("all_fields", query.all_fields.take())?.unwrap_or(false);
     if has_all_fields && query.bytes_max.is_some() {
         return invalid("give only one of all_fields and bytes_max");
     }
+
     let end = query.end()?;
     let (mut read, wait) = query.into_read()?;
     if has_all_fields && matches!(read.search.decode, None | Some(Encoding::Auto)) {
@@ -181,6 +187,7 @@ pub(super) async fn read(mut call: Call) -> Reply {
     }
     let fields_encoding = read.search.decode.filter(|_| has_all_fields);
     let tail = stop_at(&call, &mut read, end).await?;
+
     let operator = call.operator()?;
     let env = call.env().clone();
     let deadline = env.now() + wait;
@@ -188,6 +195,7 @@ pub(super) async fn read(mut call: Call) -> Reply {
         let began = env.now();
         let reading = operator.records_by(&call.caller, &read, client_id.as_deref());
         let mut found = Box::pin(reading).await?;
+
         let left = deadline.saturating_sub(env.now());
         let pause = POLL_PAUSE.max((env.now() - began) * REST_FACTOR).min(left);
         let is_idle = found.page.items.is_empty() && !found.page.more && !left.is_zero();
@@ -199,6 +207,7 @@ pub(super) async fn read(mut call: Call) -> Reply {
             };
             return call.blocking(render).await;
         }
+
         read.start = Start::Cursor(found.page.next);
     }
 }
@@ -219,6 +228,7 @@ pub(super) async fn summary(mut call: Call) -> Reply {
             "a summary takes no direction, limit, wait_ms, bytes_max, fields, all_fields or client_id",
         );
     }
+
     let grouping = Grouping {
         field: query.field.take(),
         step_ms: parsed("step_ms", query.step_ms.take())?,
@@ -227,6 +237,7 @@ pub(super) async fn summary(mut call: Call) -> Reply {
     let end = query.end()?;
     let (mut read, _) = query.into_read()?;
     let tail = stop_at(&call, &mut read, end).await?;
+
     let operator = call.operator()?;
     let mut found = Box::pin(operator.search_summaries(&call.caller, &read, grouping)).await?;
     found.page.tail = tail.unwrap_or(found.page.tail);

@@ -170,6 +170,7 @@ impl IntoResponse for Rejection {
             let tail = error.floor_char_boundary(error.len() - ERROR_BYTES_MAX / 2);
             error.replace_range(head..tail, "...");
         }
+
         let index = match self {
             // This response is plain text, like every response of `/readyz`.
             Self::Starting(_) => return (status, error + "\n").into_response(),
@@ -177,6 +178,7 @@ impl IntoResponse for Rejection {
             _ => None,
         };
         let mut response = (status, as_json(&Failure { error, index })).into_response();
+
         let headers = response.headers_mut();
         if let Self::Method(allowed) = self {
             headers.insert(header::ALLOW, HeaderValue::from_static(allowed));

@@ -96,6 +96,7 @@ pub(super) async fn record(mut call: Call) -> Reply {
     let RecordCertificate { certificate } = call.json(CERTIFICATE_BODY_BYTES_MAX).await?;
     let invalid = || Rejection::Invalid("expected a certificate's DER in Base64".to_owned());
     let der = STANDARD.decode(certificate).map_err(|_| invalid())?;
+
     let here = call.admin().node()?;
     // Each listener may map the subject to another user, and any of those users may be revoked.
     let listeners = here.config.mqtt_listeners();
@@ -109,6 +110,7 @@ pub(super) async fn record(mut call: Call) -> Reply {
     }
     names.sort_unstable();
     names.dedup();
+
     let recorded = security.revocations().record(&call.caller, &names).await?;
     let warnings = if recorded {
         balancer_warnings(here).await

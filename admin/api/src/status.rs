@@ -105,6 +105,7 @@ pub(super) fn status_of(node: &Started) -> Value {
         let topics = image.topics.keys().filter_map(|name| image.topic(name));
         topics.filter(|topic| !topic.internal)
     };
+
     json!({
         "version": env!("CARGO_PKG_VERSION"),
         "pid": std::process::id(),

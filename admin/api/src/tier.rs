@@ -57,6 +57,7 @@ pub(super) fn restoring(call: &Call) -> Reply {
     let status = restore_status(&call.admin().node()?.core);
     let none = || Rejection::NotFound("no restore has run since this node started".to_owned());
     let mut status = status.ok_or_else(none)?;
+
     let rights = call.rights()?;
     let count = status.topics.len();
     (status.topics).retain(|outcome| rights.may_describe_topic(&outcome.topic));
@@ -64,6 +65,7 @@ pub(super) fn restoring(call: &Call) -> Reply {
     if status.topics.len() < count {
         status.warnings.clear();
     }
+
     for text in status.warnings.iter_mut().chain(&mut status.error) {
         rights.redact_text(text);
     }

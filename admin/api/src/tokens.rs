@@ -59,12 +59,14 @@ pub(super) async fn log_in(mut call: Call) -> Reply {
         let text = "a session does not renew itself: log in with a password or a JWT";
         return Err(Rejection::Invalid(text.to_owned()));
     }
+
     let grant = call.grant().ok_or(Rejection::NoCredentials)?;
     let mut login = grant.login.clone();
     let began_ms = call.env().wall_ms();
     let expires_at_ms = login.expires_at_ms.unwrap_or(i64::MAX);
     let expires_at_ms = expires_at_ms.min(began_ms + LIFETIME_MS);
     login.expires_at_ms = Some(expires_at_ms);
+
     let token = generate_password(&*call.env().random);
     let entry = LoginSession {
         revision: grant.revision,
@@ -73,6 +75,7 @@ pub(super) async fn log_in(mut call: Call) -> Reply {
         began_ms,
     };
     call.admin().tokens.insert(token.clone(), entry);
+
     let authorizer = security.authorizer();
     Ok(as_json(&json!({
         "token": token,
@@ -107,6 +110,7 @@ impl Tokens {
     fn insert(&self, token: String, new: LoginSession) {
         let mut sessions = self.0.lock();
         sessions.retain(|_, entry| entry.is_live(new.began_ms));
+
         let mut make_room = |of: Option<&Principal>, count_max| {
             let is_counted =
                 |entry: &LoginSession| of.is_none_or(|of| entry.login.principal == *of);
@@ -117,6 +121,7 @@ impl Tokens {
                 sessions.remove(&oldest);
             }
         };
+
         make_room(Some(&new.login.principal), PER_PRINCIPAL_MAX);
         make_room(None, TOTAL_MAX);
         sessions.insert(token, new);

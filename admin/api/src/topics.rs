@@ -49,6 +49,7 @@ pub(super) async fn list(mut call: Call) -> Reply {
     let with_internal = parsed("internal", query.internal)?.unwrap_or(false);
     let search = query.search.unwrap_or_default();
     let with_rates = parsed("rates", query.rates)?.unwrap_or(false);
+
     let page = operator.topics(&call.caller, &search, with_internal, &paging);
     let page = page.await?;
     Ok(if with_rates {

@@ -50,6 +50,7 @@ pub(super) async fn test(mut call: Call) -> Reply {
     let body: TestUser = call.json(BODY_BYTES_MAX).await?;
     security.users().check_held()?;
     call.audit("test-user", &body.name);
+
     let protocol = if body.kafka {
         Protocol::Kafka
     } else {
@@ -57,6 +58,7 @@ pub(super) async fn test(mut call: Call) -> Reply {
     };
     let client_id = body.client_id.as_ref().unwrap_or(&body.name);
     let mut caller = Caller::anonymous(protocol, call.caller.address, client_id);
+
     let authenticator = security.authenticator();
     let password = body.password.as_bytes();
     let LoginTest {
@@ -71,6 +73,7 @@ pub(super) async fn test(mut call: Call) -> Reply {
             Ok(login)
         }
     });
+
     let login = outcome.as_ref().ok();
     let rights = login.and_then(|login| login.rights.as_deref());
     Ok(as_json(&UserTested {

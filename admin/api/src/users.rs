@@ -26,6 +26,7 @@ const USERS_PAGE_DEFAULT: usize = 1000;
 pub(super) async fn list(call: Call) -> Reply {
     let security = call.security()?;
     security.users().check_held()?;
+
     let UsersQuery {
         prefix,
         after,
@@ -88,6 +89,7 @@ fn starting_with(
     let longer = security
         .users()
         .list(Some(after.as_deref().unwrap_or(prefix)), limit);
+
     let users = exact.into_iter().chain(longer);
     users
         .take_while(|user| user.name.starts_with(prefix))

@@ -36,6 +36,7 @@ pub(crate) fn check(call: &Call) -> Reply {
     let der = der.map_err(|_| Rejection::Invalid("der is not base64".to_owned()))?;
     let node = call.admin().node()?;
     let conflict = |text: &str| Rejection::from(Error::Conflict(text.to_owned()));
+
     let asking = || node.tls.iter().filter(|tls| tls.asks_for_certificates());
     let users: BTreeSet<_> = asking().filter_map(|tls| tls.user_of(&der)).collect();
     let mut warnings = Vec::new();
@@ -57,6 +58,7 @@ pub(crate) fn check(call: &Call) -> Reply {
             format!("ssl.principal.mapping.rules make the certificate log in as {user}")
         }),
     );
+
     if let Some(security) = &node.security {
         let is_meant = |user: &String| *user == name || users.contains(user);
         if is_meant(&node.config.security.bootstrap_user) {
@@ -74,5 +76,6 @@ pub(crate) fn check(call: &Call) -> Reply {
             }
         }
     }
+
     Ok(as_json(&Checked { warnings }))
 }

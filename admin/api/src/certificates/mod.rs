@@ -115,17 +115,20 @@ impl Certificates {
                     found.nodes.push(AtNode { node, item });
                 }
             }
+
             // One more certificate shows whether the limit cuts the list short.
             let clients = tls.client_certificates(name, selection.limit.saturating_add(1));
             found
                 .clients
                 .extend(clients.into_iter().map(|item| AtNode { node, item }));
+
             let mut rejected = tls.rejected_certificates();
             rejected.retain(|report| name.is_none_or(|name| name == report.unverified.name));
             found
                 .rejected
                 .extend(rejected.into_iter().map(|item| AtNode { node, item }));
         }
+
         found.sort_and_truncate(selection.limit);
         found
     }

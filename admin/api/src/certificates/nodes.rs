@@ -43,6 +43,7 @@ pub(crate) async fn of_cluster(here: &Started, selection: &Selection) -> Certifi
     let Some(peers) = &here.peers else {
         return all;
     };
+
     let env = &here.core.env;
     let image = here.core.image();
     let mut asked = Vec::new();
@@ -62,6 +63,7 @@ pub(crate) async fn of_cluster(here: &Started, selection: &Selection) -> Certifi
             }
         }
     }
+
     let deadline = env.now() + ANSWER_WAIT;
     for (node, answer) in asked {
         let error = match env
@@ -80,6 +82,7 @@ pub(crate) async fn of_cluster(here: &Started, selection: &Selection) -> Certifi
             error,
         });
     }
+
     all
 }
 

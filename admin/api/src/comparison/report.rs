@@ -133,6 +133,7 @@ impl Report {
             is_behind_balancer,
             ..Self::default()
         };
+
         for setting in config.compared_settings() {
             let value = value_in_force(node, &setting);
             let tag = tag_of(node, &setting.name, &value);
@@ -144,6 +145,7 @@ impl Report {
                 tagged.admits_anonymous = Some(protocol.to_owned());
             }
         }
+
         let protocols = config.protocols_that_need_login().into_iter();
         report.needs_login = protocols.map(str::to_owned).collect();
         report

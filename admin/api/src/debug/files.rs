@@ -102,6 +102,7 @@ fn metadata(image: &Image) -> impl Iterator<Item = Value> {
             "bans": image.security.bans.len(),
         },
     });
+
     let topics = image.topics_by_id.values().map(|topic| {
         json!({
             "kind": "topic",
@@ -113,6 +114,7 @@ fn metadata(image: &Image) -> impl Iterator<Item = Value> {
             "configs": topic.configs,
         })
     });
+
     let heads = partitions(image).map(|(topic, index, partition)| {
         json!({
             "kind": "partition",
@@ -127,12 +129,14 @@ fn metadata(image: &Image) -> impl Iterator<Item = Value> {
             "last_segment": partition.segments.last(),
         })
     });
+
     let older = partitions(image).flat_map(|(topic, index, partition)| {
         let segments = partition.segments.iter().rev().skip(1);
         segments.map(move |segment| {
             json!({ "kind": "segment", "topic": topic, "partition": index, "segment": segment })
         })
     });
+
     let first = std::iter::once(whole).chain(topics);
     first.chain(heads).chain(older)
 }

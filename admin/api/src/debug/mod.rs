@@ -86,6 +86,7 @@ pub(super) async fn remote(here: &Started, node: BrokerId, file: File) -> Result
     let Some(peers) = here.peers.as_ref().filter(|_| is_known) else {
         return Err(Error::NotFound(format!("the cluster has no node {node}")));
     };
+
     let mut request = vec![VERSION];
     serde_json::to_writer(&mut request, &file).map_err(unavailable)?;
     let answer = peers.call_when_free(node, Service::DEBUG, request.into(), ANSWER_WAIT);

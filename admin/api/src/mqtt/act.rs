@@ -53,6 +53,7 @@ pub(crate) async fn publish(mut call: Call) -> Reply {
     let message: NewMessage = call.published(1).await?;
     let message = message.encode(&call).await?;
     check_response_topic(&call, &message)?;
+
     let query: PublishQuery = call.query()?;
     let wants_count = parsed("recipients", query.recipients)?.unwrap_or(false);
     // The count comes first, because a device may disconnect as soon as it has its command.
@@ -61,6 +62,7 @@ pub(crate) async fn publish(mut call: Call) -> Reply {
     } else {
         None
     };
+
     let published = mqtt.admin().publish(&call.caller, message).await?;
     // The count does not know that an invalid message may reach nobody.
     let recipients = recipients.filter(|_| published.warning.is_none());

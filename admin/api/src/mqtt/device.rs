@@ -54,6 +54,7 @@ fn rights(security: &Security, device: &Device, allow_without_acl: bool) -> Opti
     let user = device.session.as_ref()?.user.as_deref();
     let principal = user.map_or_else(Principal::anonymous, named);
     let authorizer = security.authorizer();
+
     let mut roles = if device.by_service {
         Vec::new()
     } else {
@@ -67,6 +68,7 @@ fn rights(security: &Security, device: &Device, allow_without_acl: bool) -> Opti
     );
     roles.sort_unstable();
     roles.dedup();
+
     let super_user = authorizer.is_super_user(&principal);
     let of_roles = roles.iter().map(|role| format!("Role:{role}"));
     let holders = std::iter::once(principal.to_string()).chain(of_roles);
@@ -133,11 +135,13 @@ pub(crate) async fn show(mut call: Call) -> Reply {
     let DeviceQuery { client_id, missing } = call.parameters().await?;
     let explains_missing = parsed("missing", missing)?.unwrap_or(false);
     let mqtt = call.mqtt()?;
+
     let (device, diagnosed) = tokio::join!(
         mqtt.admin().device(&call.caller, &client_id),
         mqtt.admin().diagnosis(&call.caller, &client_id),
     );
     let (diagnosis, unreachable) = diagnosed?;
+
     let has_lost_its_node = diagnosis
         .disconnects
         .first()
@@ -152,6 +156,7 @@ pub(crate) async fn show(mut call: Call) -> Reply {
         found => found?,
     };
     add_unreachable(&mut device.unreachable, unreachable);
+
     let node = call.admin().node()?;
     let is_open = node.config.security.mqtt_allow_without_acl;
     // The users must be loaded, or their roles would be missing.

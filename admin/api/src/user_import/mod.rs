@@ -88,6 +88,7 @@ pub(super) async fn plan(mut call: Call) -> Reply {
     let security = call.security()?;
     let body: PlanImport = call.json(LIST_BODY_BYTES_MAX).await?;
     security.users().refresh().await?;
+
     let config = call.admin().node()?.config.clone();
     let random = call.env().random.clone();
     let work = move || {
@@ -132,6 +133,7 @@ fn text_of(file: Binary) -> Result<String, String> {
 impl Planner<'_> {
     fn plan(mut self, text: &str) -> Result<ImportPlan, Vec<BadRow>> {
         let sheet = Sheet::open(text).map_err(|bad_row| vec![bad_row])?;
+
         let mut users = Vec::new();
         let mut bad_rows = Vec::new();
         let mut role_count = 0;
@@ -143,6 +145,7 @@ impl Planner<'_> {
                 }
                 Err(error) => bad_rows.push(BadRow { line, error }),
             }
+
             if users.len() > FILE_USERS_MAX || role_count > FILE_ROLES_MAX {
                 let error = format!(
                     "a file has at most {FILE_USERS_MAX} users with {FILE_ROLES_MAX} roles in all: \
@@ -158,6 +161,7 @@ impl Planner<'_> {
         if !bad_rows.is_empty() {
             return Err(bad_rows);
         }
+
         let mut warnings = sheet.warnings();
         warnings.extend(warnings::of_plan(self.security, self.config, &users));
         warnings.extend(warnings::naming(
@@ -176,6 +180,7 @@ impl Planner<'_> {
         if first_line != line {
             return Err(format!("the user is also on line {first_line}"));
         }
+
         let stored = self.security.users().get(&row.name);
         let mut user = PlannedUser {
             new: stored.is_none(),
@@ -187,6 +192,7 @@ impl Planner<'_> {
         if user.generated {
             user.password = Some(generate_password(self.random));
         }
+
         if user.roles.is_empty() {
             match &stored {
                 None => user.roles.clone_from(&self.default_roles),
@@ -198,6 +204,7 @@ impl Planner<'_> {
                 Some(stored) => self.without_default_roles.push(stored.name.clone()),
             }
         }
+
         let mut user = user.validated(self.config).map_err(|error| error.message)?;
         if stored.is_some_and(|stored| stored.roles == user.roles) {
             user.roles.clear();

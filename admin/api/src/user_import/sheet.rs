@@ -55,6 +55,7 @@ pub fn decode_text(file: &[u8]) -> Option<String> {
         [0xFE, 0xFF, ..] => u16::from_be_bytes,
         _ => return String::from_utf8(file.to_vec()).ok(),
     };
+
     let (pairs, rest) = file.as_chunks();
     let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
     String::from_utf16(&units).ok().filter(|_| rest.is_empty())
@@ -125,12 +126,14 @@ impl Sheet {
             line,
             error: error.to_owned(),
         };
+
         let text = text.trim_start_matches('\u{feff}');
         let text = text.replace("\r\n", "\n").replace('\r', "\n") + "\n\n";
         if let Some(index) = text.lines().position(|line| line.len() > ROW_BYTES_MAX) {
             let error = format!("the line is longer than {ROW_BYTES_MAX} bytes");
             return Err(bad_row(index + 1, &error));
         }
+
         let expected =
             "expected a header such as name,password,roles, of which only name is required";
         let header = Header::find(&text).ok_or_else(|| {
@@ -142,6 +145,7 @@ impl Sheet {
         header
             .check()
             .map_err(|error| bad_row(header.line, error))?;
+
         let last = try_records(&text, header.separator).last().transpose()?;
         // An open quote takes the rest of the file into its cell, with the added empty line.
         if let Some((line, row)) = last
@@ -152,6 +156,7 @@ impl Sheet {
         {
             return Err(bad_row(line, "a quote is not closed"));
         }
+
         Ok(Self { text, header })
     }
 
@@ -172,6 +177,7 @@ impl Sheet {
             "these columns are ignored",
             ignored.map(|(_, cell)| cell),
         ));
+
         let first = records(&self.text, header.separator).next();
         if first.is_some_and(|(line, _)| line < header.line) {
             warnings.push(format!(
@@ -209,6 +215,7 @@ impl Header {
         if cells.len() > HEADER_CELLS_MAX {
             return None;
         }
+
         let is_short = |cell: &str| (1..=HEADING_BYTES_MAX).contains(&cell.len());
         let headings = Vec::from_iter(
             cells
@@ -224,6 +231,7 @@ impl Header {
             (0..cells.len()).filter(is_known).collect()
         };
         let mut names = [USER_HEADINGS, NAME_HEADINGS].into_iter().map(find);
+
         Some(Self {
             line,
             separator,

@@ -60,6 +60,7 @@ pub(super) fn of_plan(
     if users.is_empty() {
         return vec!["the file has no users".to_owned()];
     }
+
     let names =
         |selects: fn(&&PlannedUser) -> bool| users.iter().filter(selects).map(|user| &user.name);
     let roles = users.iter().flat_map(|user| &user.roles);
@@ -72,6 +73,7 @@ pub(super) fn of_plan(
         "the file's roles replace those of existing users",
         names(|user| !user.new && !user.roles.is_empty()),
     ));
+
     // A removed user leaves no trace, so the row of such a user looks like a new one.
     if users.iter().any(|user| !user.generated) {
         warnings.extend(naming(
@@ -79,6 +81,7 @@ pub(super) fn of_plan(
             names(|user| user.new),
         ));
     }
+
     let acls = security.authorizer().acls(&AclFilter::default());
     let holders = acls
         .iter()
@@ -88,6 +91,7 @@ pub(super) fn of_plan(
         "these new users inherit the ACLs that already name them",
         names(|user| user.new).filter(|name| holders.contains(name.as_str())),
     ));
+
     if config.http_url.is_some() || config.mqtt_allow_unknown_user {
         warnings.extend(naming(
             "the login service and mqtt.allow.unknown.user do not apply to stored users, so the \
@@ -95,5 +99,6 @@ pub(super) fn of_plan(
             names(|user| user.new),
         ));
     }
+
     warnings
 }
