@@ -159,8 +159,11 @@ impl Budgets {
         } else {
             &self.small
         };
-        let lease = env.timeout(WAIT_MAX, reserve(env, budget, charge)).await;
-        let lease = lease.map_err(|_| Rejection::Busy)?;
+        let lease = env
+            .timeout(WAIT_MAX, reserve(env, budget, charge))
+            .await
+            .map_err(|_| Rejection::Busy)?;
+
         let bytes = env.timeout(WAIT_MAX, collect(body, bytes_max)).await;
         Ok((bytes.map_err(|_| Rejection::SlowBody(WAIT_MAX))??, lease))
     }

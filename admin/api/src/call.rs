@@ -229,8 +229,11 @@ impl Call {
         }
 
         let exhausted = |text: String| Rejection::from(mqtt_api::Error::Exhausted(text));
-        let meter = self.broker()?.quotas().connect(&self.caller);
-        let meter = meter.map_err(|error| exhausted(error.to_string()))?;
+        let meter = self
+            .broker()?
+            .quotas()
+            .connect(&self.caller)
+            .map_err(|error| exhausted(error.to_string()))?;
         let body = self.json(CLIENT_BODY_BYTES_MAX).await?;
 
         let charges = [

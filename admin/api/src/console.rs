@@ -41,8 +41,9 @@ impl File {
             crc32c::crc32c(self.bytes),
             self.bytes.len()
         );
-        let cached = request.get(header::IF_NONE_MATCH);
-        let cached = cached.and_then(|tags| tags.to_str().ok());
+        let cached = request
+            .get(header::IF_NONE_MATCH)
+            .and_then(|tags| tags.to_str().ok());
         let headers = [
             (header::CONTENT_TYPE, self.content_type),
             (header::CACHE_CONTROL, "no-cache"),

@@ -143,8 +143,9 @@ fn unconfirmed_clock_jump(env: &mainstem_env::Env) -> Option<String> {
 
 async fn status_of(admin: Arc<Admin>, node: BrokerId) -> Result<Status, String> {
     let here = admin.node().map_err(|why| why.to_string())?;
-    let file = debug::remote(here, node, File::Status).await;
-    let file = file.map_err(|why| why.to_string())?;
+    let file = debug::remote(here, node, File::Status)
+        .await
+        .map_err(|why| why.to_string())?;
     serde_json::from_str(&file.text).map_err(|why| why.to_string())
 }
 

@@ -127,14 +127,14 @@ impl Grant {
             return Err(LoginError::BadCredentials.into());
         }
 
-        let authorizer = self.security.authorizer();
-        let Some(operation) = self
-            .access
-            .needs()
-            .filter(|_| self.access != Access::Publish)
-        else {
+        if self.access == Access::Publish {
+            return Ok(());
+        }
+        let Some(operation) = self.access.needs() else {
             return Ok(());
         };
+
+        let authorizer = self.security.authorizer();
         let may_scrape = self.access == Access::Scrape
             && authorizer.allows(caller, operation, Resource::Metrics);
         if may_scrape || authorizer.authorize(caller, operation, Resource::Cluster) {

@@ -38,11 +38,14 @@ pub(super) fn paging(limit: Option<String>, cursor: Option<String>) -> Result<Pa
 /// Encodes the text fields that are set as `name=value&…`.
 pub fn encode(parameters: &impl Serialize) -> Result<String, serde_json::Error> {
     let fields = serde_json::to_value(parameters)?;
-    let fields = fields.as_object().into_iter().flatten();
-    let pairs = fields.filter_map(|(name, value)| {
-        let escaped: String = value.as_str()?.bytes().map(escape).collect();
-        Some(format!("{name}={escaped}"))
-    });
+    let pairs = fields
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter_map(|(name, value)| {
+            let escaped: String = value.as_str()?.bytes().map(escape).collect();
+            Some(format!("{name}={escaped}"))
+        });
     Ok(pairs.collect::<Vec<_>>().join("&"))
 }
 

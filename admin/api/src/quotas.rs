@@ -14,11 +14,13 @@ use super::{
 };
 
 pub(super) fn list(call: &Call) -> Reply {
-    let all = quotas_of(call)?.list().into_iter();
-    let all = all.map(|(entity, quotas)| EntityQuotas {
-        entity: Entity::from(&entity),
-        quotas,
-    });
+    let all = quotas_of(call)?
+        .list()
+        .into_iter()
+        .map(|(entity, quotas)| EntityQuotas {
+            entity: Entity::from(&entity),
+            quotas,
+        });
     Ok(as_json(&all.collect::<Vec<_>>()))
 }
 

@@ -137,9 +137,11 @@ impl Query {
             return invalid(&format!("wait_ms must be at most {WAIT_MS_MAX}"));
         }
 
-        let paths = self.fields.iter().flat_map(|list| list.split(','));
         // One path above the limit is enough for the search to be rejected.
-        let paths = paths
+        let paths = self
+            .fields
+            .iter()
+            .flat_map(|list| list.split(','))
             .take(FIELDS_MAX + 1)
             .map(|path| path.trim().to_owned());
         let search = Search {
@@ -185,7 +187,11 @@ pub(super) async fn read(mut call: Call) -> Reply {
     if has_all_fields && matches!(read.search.decode, None | Some(Encoding::Auto)) {
         read.search.decode = Some(Encoding::All);
     }
-    let fields_encoding = read.search.decode.filter(|_| has_all_fields);
+    let fields_encoding = if has_all_fields {
+        read.search.decode
+    } else {
+        None
+    };
     let tail = stop_at(&call, &mut read, end).await?;
 
     let operator = call.operator()?;

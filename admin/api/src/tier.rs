@@ -60,7 +60,9 @@ pub(super) fn restoring(call: &Call) -> Reply {
 
     let rights = call.rights()?;
     let count = status.topics.len();
-    (status.topics).retain(|outcome| rights.may_describe_topic(&outcome.topic));
+    status
+        .topics
+        .retain(|outcome| rights.may_describe_topic(&outcome.topic));
     // Some warnings list topics in a form that cannot be redacted.
     if status.topics.len() < count {
         status.warnings.clear();

@@ -63,8 +63,10 @@ pub(super) async fn log_in(mut call: Call) -> Reply {
     let grant = call.grant().ok_or(Rejection::NoCredentials)?;
     let mut login = grant.login.clone();
     let began_ms = call.env().wall_ms();
-    let expires_at_ms = login.expires_at_ms.unwrap_or(i64::MAX);
-    let expires_at_ms = expires_at_ms.min(began_ms + LIFETIME_MS);
+    let expires_at_ms = login
+        .expires_at_ms
+        .unwrap_or(i64::MAX)
+        .min(began_ms + LIFETIME_MS);
     login.expires_at_ms = Some(expires_at_ms);
 
     let token = generate_password(&*call.env().random);
@@ -115,8 +117,11 @@ impl Tokens {
             let is_counted =
                 |entry: &LoginSession| of.is_none_or(|of| entry.login.principal == *of);
             let counted = || sessions.iter().filter(|(_, entry)| is_counted(entry));
+            if counted().count() < count_max {
+                return;
+            }
+
             let oldest = counted().min_by_key(|(_, entry)| entry.began_ms);
-            let oldest = oldest.filter(|_| counted().count() >= count_max);
             if let Some(oldest) = oldest.map(|(token, _)| token.clone()) {
                 sessions.remove(&oldest);
             }

@@ -50,8 +50,9 @@ pub(super) async fn list(mut call: Call) -> Reply {
     let search = query.search.unwrap_or_default();
     let with_rates = parsed("rates", query.rates)?.unwrap_or(false);
 
-    let page = operator.topics(&call.caller, &search, with_internal, &paging);
-    let page = page.await?;
+    let page = operator
+        .topics(&call.caller, &search, with_internal, &paging)
+        .await?;
     Ok(if with_rates {
         as_json(&operator.with_rates(page).await)
     } else {

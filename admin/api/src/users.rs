@@ -32,17 +32,22 @@ pub(super) async fn list(call: Call) -> Reply {
         after,
         limit,
     } = call.query()?;
-    let limit = limit.map_or(Some(USERS_PAGE_DEFAULT), |text| text.parse().ok());
-    let limit = limit.filter(|limit| (1..=USERS_PAGE_MAX).contains(limit));
     let invalid = || Rejection::Invalid(format!("limit must be from 1 to {USERS_PAGE_MAX}"));
-    let limit = limit.ok_or_else(invalid)?;
+    let limit = limit
+        .map_or(Some(USERS_PAGE_DEFAULT), |text| text.parse().ok())
+        .filter(|limit| (1..=USERS_PAGE_MAX).contains(limit))
+        .ok_or_else(invalid)?;
+
     let other_logins = Some(other_logins(&call.admin().node()?.config));
     let page = move || {
         let mut users = starting_with(&security, &prefix.unwrap_or_default(), after, limit + 1);
         let has_more = users.len() > limit;
         users.truncate(limit);
-        let last = users.last().filter(|_| has_more);
-        let next = last.map(|user| user.name.clone());
+        let next = match users.last() {
+            Some(last) if has_more => Some(last.name.clone()),
+            _ => None,
+        };
+
         let users = users.into_iter().map(shown).collect();
         as_json(&UsersPage {
             users,
@@ -85,13 +90,18 @@ fn starting_with(
     limit: usize,
 ) -> Vec<UserInfo> {
     let after = after.filter(|after| after.as_str() >= prefix);
-    let exact = security.users().get(prefix).filter(|_| after.is_none());
+    let exact = if after.is_none() {
+        security.users().get(prefix)
+    } else {
+        None
+    };
     let longer = security
         .users()
         .list(Some(after.as_deref().unwrap_or(prefix)), limit);
 
-    let users = exact.into_iter().chain(longer);
-    users
+    exact
+        .into_iter()
+        .chain(longer)
         .take_while(|user| user.name.starts_with(prefix))
         .collect()
 }

@@ -32,8 +32,9 @@ struct CheckQuery {
 
 pub(crate) fn check(call: &Call) -> Reply {
     let CheckQuery { name, der } = call.query()?;
-    let der = STANDARD.decode(der);
-    let der = der.map_err(|_| Rejection::Invalid("der is not base64".to_owned()))?;
+    let der = STANDARD
+        .decode(der)
+        .map_err(|_| Rejection::Invalid("der is not base64".to_owned()))?;
     let node = call.admin().node()?;
     let conflict = |text: &str| Rejection::from(Error::Conflict(text.to_owned()));
 

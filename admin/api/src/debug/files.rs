@@ -137,8 +137,10 @@ fn metadata(image: &Image) -> impl Iterator<Item = Value> {
         })
     });
 
-    let first = std::iter::once(whole).chain(topics);
-    first.chain(heads).chain(older)
+    std::iter::once(whole)
+        .chain(topics)
+        .chain(heads)
+        .chain(older)
 }
 
 /// Lists each partition with the topic's name and the partition's index.
@@ -176,8 +178,9 @@ impl File {
             Self::Warnings => Content::of_json_lines(logging::warnings().into_iter()),
             Self::Metrics => {
                 node.process.refresh();
-                let text = TextEncoder::new().encode_to_string(&admin.registry.gather());
-                let text = text.map_err(super::unavailable)?;
+                let text = TextEncoder::new()
+                    .encode_to_string(&admin.registry.gather())
+                    .map_err(super::unavailable)?;
                 Content::of_lines(text.lines(), FILE_BYTES_MAX)
             }
             Self::Metadata => Content::of_json_lines(metadata(&image)),

@@ -83,17 +83,22 @@ pub(super) async fn remote(here: &Started, node: BrokerId, file: File) -> Result
         .get(&node)
         .is_some_and(|broker| !broker.removed)
         || quorum.members.iter().any(|member| member.node == node);
-    let Some(peers) = here.peers.as_ref().filter(|_| is_known) else {
-        return Err(Error::NotFound(format!("the cluster has no node {node}")));
+    let peers = match &here.peers {
+        Some(peers) if is_known => peers,
+        _ => return Err(Error::NotFound(format!("the cluster has no node {node}"))),
     };
 
     let mut request = vec![VERSION];
     serde_json::to_writer(&mut request, &file).map_err(unavailable)?;
-    let answer = peers.call_when_free(node, Service::DEBUG, request.into(), ANSWER_WAIT);
-    let answer = answer.await.map_err(|error| match error {
-        CallError::NoService => unavailable("it runs an older release, or is starting or stopping"),
-        error => unavailable(error),
-    })?;
+    let answer = peers
+        .call_when_free(node, Service::DEBUG, request.into(), ANSWER_WAIT)
+        .await
+        .map_err(|error| match error {
+            CallError::NoService => {
+                unavailable("it runs an older release, or is starting or stopping")
+            }
+            error => unavailable(error),
+        })?;
     decode(&answer).ok_or_else(|| unavailable("malformed response body"))
 }
 
@@ -118,9 +123,10 @@ fn decode(body: &[u8]) -> Option<Content> {
 
 impl Responder {
     async fn answer(&self, body: &[u8]) -> Result<Content, Rejection> {
-        let name = body.strip_prefix(&[VERSION]);
-        let file = name.and_then(|name| serde_json::from_slice::<File>(name).ok());
-        let file = file.ok_or_else(|| Rejection::Invalid("unknown file".to_owned()))?;
+        let file = body
+            .strip_prefix(&[VERSION])
+            .and_then(|name| serde_json::from_slice::<File>(name).ok())
+            .ok_or_else(|| Rejection::Invalid("unknown file".to_owned()))?;
         let admin = self.admin.upgrade().ok_or(Rejection::Stopping)?;
         own(&self.env, admin, file).await
     }

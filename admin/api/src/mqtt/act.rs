@@ -65,7 +65,11 @@ pub(crate) async fn publish(mut call: Call) -> Reply {
 
     let published = mqtt.admin().publish(&call.caller, message).await?;
     // The count does not know that an invalid message may reach nobody.
-    let recipients = recipients.filter(|_| published.warning.is_none());
+    let recipients = if published.warning.is_none() {
+        recipients
+    } else {
+        None
+    };
     Ok(as_json(&PublishReport {
         published,
         recipients,

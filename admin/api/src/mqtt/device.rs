@@ -70,16 +70,22 @@ fn rights(security: &Security, device: &Device, allow_without_acl: bool) -> Opti
     roles.dedup();
 
     let super_user = authorizer.is_super_user(&principal);
-    let of_roles = roles.iter().map(|role| format!("Role:{role}"));
-    let holders = std::iter::once(principal.to_string()).chain(of_roles);
-    let holders = holders.chain(["User:*".to_owned()]).filter(|_| !super_user);
-    let acls = holders.flat_map(|holder| {
-        authorizer.acls(&AclFilter {
-            principal: Some(holder),
-            ..AclFilter::default()
-        })
-    });
-    let acls: Vec<_> = acls.collect();
+    let acls: Vec<_> = if super_user {
+        Vec::new()
+    } else {
+        let of_roles = roles.iter().map(|role| format!("Role:{role}"));
+        std::iter::once(principal.to_string())
+            .chain(of_roles)
+            .chain(["User:*".to_owned()])
+            .flat_map(|holder| {
+                authorizer.acls(&AclFilter {
+                    principal: Some(holder),
+                    ..AclFilter::default()
+                })
+            })
+            .collect()
+    };
+
     let listed = acls.iter().take(ACLS_LISTED_MAX);
     Some(Rights {
         principal: principal.to_string(),
@@ -160,9 +166,12 @@ pub(crate) async fn show(mut call: Call) -> Reply {
     let node = call.admin().node()?;
     let is_open = node.config.security.mqtt_allow_without_acl;
     // The users must be loaded, or their roles would be missing.
-    let security = node.security.as_ref();
-    let security = security.filter(|security| security.users().check_held().is_ok());
-    let rights = security.and_then(|security| rights(security, &device, is_open));
+    let rights = node
+        .security
+        .as_ref()
+        .filter(|security| security.users().check_held().is_ok())
+        .and_then(|security| rights(security, &device, is_open));
+
     Ok(as_json(&Described {
         client_id,
         diagnosis,

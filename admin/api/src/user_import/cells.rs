@@ -54,14 +54,16 @@ pub(super) fn password(cell: &str) -> Result<Option<String>, String> {
 }
 
 pub(super) fn roles(cell: &str) -> Result<Vec<String>, String> {
-    let roles = cell.split([',', ';', '\n']).map(str::trim);
-    let roles = roles.filter(|role| !role.is_empty()).map(|role| {
-        if role.starts_with("Role:") {
-            return Err("write the role without Role:".to_owned());
-        }
-        checked("role", role)
-    });
-    roles.collect()
+    cell.split([',', ';', '\n'])
+        .map(str::trim)
+        .filter(|role| !role.is_empty())
+        .map(|role| {
+            if role.starts_with("Role:") {
+                return Err("write the role without Role:".to_owned());
+            }
+            checked("role", role)
+        })
+        .collect()
 }
 
 fn checked(what: &str, text: &str) -> Result<String, String> {

@@ -57,8 +57,12 @@ pub fn decode_text(file: &[u8]) -> Option<String> {
     };
 
     let (pairs, rest) = file.as_chunks();
+    if !rest.is_empty() {
+        return None;
+    }
+
     let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
-    String::from_utf16(&units).ok().filter(|_| rest.is_empty())
+    String::from_utf16(&units).ok()
 }
 
 /// Returns the rows that are not empty, each with the line on which the row begins. A row that is
@@ -127,8 +131,11 @@ impl Sheet {
             error: error.to_owned(),
         };
 
-        let text = text.trim_start_matches('\u{feff}');
-        let text = text.replace("\r\n", "\n").replace('\r', "\n") + "\n\n";
+        let text = text
+            .trim_start_matches('\u{feff}')
+            .replace("\r\n", "\n")
+            .replace('\r', "\n")
+            + "\n\n";
         if let Some(index) = text.lines().position(|line| line.len() > ROW_BYTES_MAX) {
             let error = format!("the line is longer than {ROW_BYTES_MAX} bytes");
             return Err(bad_row(index + 1, &error));
@@ -171,8 +178,12 @@ impl Sheet {
     pub(super) fn warnings(&self) -> Vec<String> {
         let header = &self.header;
         let used = header.columns().map(Vec::as_slice).concat();
-        let ignored = header.cells.iter().take(width(&header.cells)).enumerate();
-        let ignored = ignored.filter(|(index, _)| !used.contains(index));
+        let ignored = header
+            .cells
+            .iter()
+            .take(width(&header.cells))
+            .enumerate()
+            .filter(|(index, _)| !used.contains(index));
         let mut warnings = Vec::from_iter(naming(
             "these columns are ignored",
             ignored.map(|(_, cell)| cell),

@@ -83,10 +83,10 @@ pub(super) fn of_plan(
     }
 
     let acls = security.authorizer().acls(&AclFilter::default());
-    let holders = acls
+    let holders: BTreeSet<_> = acls
         .iter()
-        .filter_map(|acl| acl.principal.strip_prefix("User:"));
-    let holders: BTreeSet<_> = holders.collect();
+        .filter_map(|acl| acl.principal.strip_prefix("User:"))
+        .collect();
     warnings.extend(naming(
         "these new users inherit the ACLs that already name them",
         names(|user| user.new).filter(|name| holders.contains(name.as_str())),
