@@ -184,6 +184,7 @@ impl Schema {
         let Compiled::Protobuf(descriptors) = &self.0 else {
             return self.decode_as(bare, form);
         };
+
         let message = descriptors.by_indexes(&indexes);
         let message = message.ok_or_else(|| PayloadError::new("the prefix names no message"))?;
         protobuf::decode(descriptors, message, bare, form)

@@ -137,6 +137,7 @@ impl Source {
             };
             waiting.push((file, references));
         }
+
         let mut ordered = Vec::new();
         while let Some((first, _)) = waiting.first() {
             let is_waiting = |name: &String| waiting.iter().any(|(file, _)| file.name == *name);

@@ -37,11 +37,13 @@ impl Decimal {
         let (whole, fraction) = text.split_once('.').unwrap_or((text.as_str(), ""));
         let scale = usize::from(self.scale);
         let unscaled = format!("{whole}{fraction:0<scale$}");
+
         let digits = unscaled.trim_start_matches(['-', '0']);
         let is_rounded = double.is_some() && digits.trim_end_matches('0').len() > DOUBLE_DIGITS;
         if is_rounded || fraction.len() > scale || digits.len() > usize::from(self.precision) {
             return Err(unfit());
         }
+
         let unscaled: i128 = unscaled.parse().map_err(|_| unfit())?;
         let magnitude = if unscaled < 0 { !unscaled } else { unscaled };
         let needed = u64::from((i128::BITS - magnitude.leading_zeros()) / 8 + 1);
@@ -49,6 +51,7 @@ impl Decimal {
         if !(needed..=BYTES_MAX as u64).contains(&size) {
             return Err(unfit());
         }
+
         let byte = |index: u64| (unscaled >> (8 * index).min(127)) as u8;
         Ok((0..size).rev().map(byte).collect())
     }
@@ -71,6 +74,7 @@ impl Decimal {
         if is_negative {
             multiply_and_add(1, 1);
         }
+
         let digits = digits.into_iter().skip_while(|digit| *digit == 0);
         let digits: String = digits
             .filter_map(|digit| char::from_digit(digit, 10))

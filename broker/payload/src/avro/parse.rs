@@ -66,6 +66,7 @@ pub(crate) fn compile(source: &Source) -> Result<Types, Failure> {
         for reference in &documents[1..] {
             parser.add(reference, "")?;
         }
+
         for used in parser.uses {
             let name = text(used.name)?;
             let found = parser.definitions.get(&full_name(used.namespace, name));
@@ -81,6 +82,7 @@ pub(crate) fn compile(source: &Source) -> Result<Types, Failure> {
             };
             parser.types[used.type_id] = found.ok_or_else(unknown)?.clone();
         }
+
         Ok(Types {
             all: parser.types,
             root,
@@ -192,6 +194,7 @@ impl<'a> Parser<'a> {
                 format!("a name has more than {NAME_BYTES_MAX} bytes"),
             ));
         }
+
         let mut taken = BTreeSet::new();
         let defined = match schema["type"].as_str() {
             Some("fixed") => {
@@ -224,6 +227,7 @@ impl<'a> Parser<'a> {
                 Type::Record(name.as_str().into(), fields.into())
             }
         };
+
         if self.definitions.contains_key(&name) {
             return Err(fault(
                 schema,

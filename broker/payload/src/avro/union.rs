@@ -73,6 +73,7 @@ impl Types {
             .filter(|object| object.len() == 1)?
             .iter()
             .next()?;
+
         let name = |branch: &TypeId| self.all[*branch].name();
         let branches = branches.iter().copied();
         let exact = branches.clone().find(|branch| name(branch) == key);
@@ -183,6 +184,7 @@ impl<'a> Chooser<'a> {
             Type::Float | Type::Bytes(_) | Type::Fixed(..) => 2,
             _ => 0,
         });
+
         let mut chosen: Option<TypeId> = None;
         let mut failure = None;
         for branch in ranked {
@@ -202,6 +204,7 @@ impl<'a> Chooser<'a> {
                 (Err(error), _) => failure = Some(error),
             }
         }
+
         chosen
             .map(Choice::Bare)
             .ok_or_else(|| failure.unwrap_or_else(no_branch))

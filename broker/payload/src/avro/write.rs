@@ -145,6 +145,7 @@ impl<'a, 'c> Writer<'a, 'c> {
         if self.dialect == Dialect::Shown {
             return scalar::bytes(json);
         }
+
         let text = scalar::string(json)?;
         if self.dialect == Dialect::Avro && !text.is_empty() {
             self.findings.has_characters_as_bytes = true;
@@ -152,6 +153,7 @@ impl<'a, 'c> Writer<'a, 'c> {
             self.findings.has_base64 |= size.is_none() && scalar::bytes(json).is_ok();
             self.findings.is_surely_avro |= !resembles_base64(text);
         }
+
         let bytes: Result<Vec<u8>, _> = text.chars().map(u8::try_from).collect();
         bytes.map_err(|_| PayloadError::new("a character of the bytes is above U+00FF"))
     }
@@ -298,6 +300,7 @@ impl<'a, 'c> Writer<'a, 'c> {
                 return Err(PayloadError::unknown(name));
             }
         }
+
         let dialect = self.dialect;
         for field in fields {
             let given = object.get(&field.name);

@@ -42,6 +42,7 @@ pub(crate) fn bundle(source: &Source) -> Result<String, SchemaError> {
         for (file, document) in source.files.iter().zip(documents) {
             bundler.references.add_file(&file.name, document)?;
         }
+
         let keys = (1..u32::MAX).map(|number| format!("file{number}"));
         let free_keys = keys.filter(|key| root["definitions"].get(key).is_none());
         let others = Vec::from_iter(documents[1..].iter().zip(free_keys));
@@ -49,11 +50,13 @@ pub(crate) fn bundle(source: &Source) -> Result<String, SchemaError> {
         for (document, key) in &others {
             bundler.locate(document, format!("#/definitions/{key}"));
         }
+
         let mut bundled = bundler.copy(root, "")?;
         let Some(members) = bundled.as_object_mut() else {
             return Ok(bundled);
         };
         members.extend(root.get("$id").map(|id| ("$id".to_owned(), id.clone())));
+
         let definitions = members
             .entry("definitions")
             .or_insert_with(|| Map::new().into());
@@ -97,6 +100,7 @@ impl Bundler<'_> {
             Value::Array(items) => return items.iter().map(|item| self.copy(item, "")).collect(),
             _ => return Ok(value.clone()),
         };
+
         let has_keywords = !matches!(under, "properties" | "definitions" | "$defs");
         let mut copy = Map::new();
         for (key, member) in members {

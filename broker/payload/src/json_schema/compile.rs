@@ -152,6 +152,7 @@ impl<'a> Compiler<'a> {
             Some(false) => return Ok(vec![Rule::Never]),
             None => {}
         }
+
         if let Some(reference) = schema.get("$ref") {
             let name = text(reference)?;
             let Some(target) = self.references.resolve(schema, name) else {
@@ -166,6 +167,7 @@ impl<'a> Compiler<'a> {
                 return Ok(rules);
             }
         }
+
         for (keyword, value) in members(schema)? {
             if let "dependencies" | "dependentRequired" | "dependentSchemas" = keyword.as_str() {
                 for (name, dependent) in members(value)? {
@@ -178,6 +180,7 @@ impl<'a> Compiler<'a> {
             }
             rules.extend(self.rule(schema, keyword, value)?);
         }
+
         rules.extend(self.properties(schema)?);
         Ok(rules)
     }

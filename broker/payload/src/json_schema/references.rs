@@ -77,10 +77,12 @@ impl<'a> References<'a> {
                 format!("a URI has more than {NAME_BYTES_MAX} bytes"),
             ));
         }
+
         let anchor = value["$anchor"].as_str().unwrap_or(fragment);
         if !anchor.is_empty() {
             self.targets.insert(format!("{base}#{anchor}"), value);
         }
+
         for item in value.as_array().into_iter().flatten() {
             self.add(item, base.clone())?;
         }
@@ -91,6 +93,7 @@ impl<'a> References<'a> {
         {
             self.add(member, base.clone())?;
         }
+
         if value.get("$ref").is_some() {
             self.bases.insert(value, base);
         }

@@ -55,6 +55,7 @@ impl Proof {
         if self.open.len() == DEPTH_MAX {
             return false;
         }
+
         let known = sides.given.all_of(given, &mut self.steps);
         let rules = sides.wanted.all_of(Some(wanted), &mut self.steps);
         self.open.push(pair);

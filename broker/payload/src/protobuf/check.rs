@@ -30,6 +30,7 @@ pub(super) fn check_message(
         if let Ok(required) = message.required.binary_search(&number) {
             is_present[required] = true;
         }
+
         let field = &message.fields[position];
         let checked = field.each_value(wire, |value| match (field.kind, value) {
             (Kind::String, Wire::Bytes(text)) => scalar::utf8(text).map(drop),
@@ -44,6 +45,7 @@ pub(super) fn check_message(
         });
         checked.map_err(|error| error.within(&field.name))?;
     }
+
     let absent = is_present.iter().position(|is_present| !is_present);
     match absent.and_then(|required| message.position(message.required[required])) {
         Some(position) => Err(PayloadError::missing(&message.fields[position].name)),

@@ -62,6 +62,7 @@ impl Decoder<'_> {
         let depth = descend(depth)?;
         self.memory
             .spend(OBJECT_BYTES + message.fields.len() * size_of::<Vec<Wire<'_>>>())?;
+
         let mut object = Map::new();
         let mut occurrences = vec![Vec::new(); message.fields.len()];
         let mut oneof_members = BTreeMap::new();
@@ -71,6 +72,7 @@ impl Decoder<'_> {
                 numbers::add(&mut object, number, wire, &mut self.memory, depth)?;
                 continue;
             };
+
             let field = &message.fields[position];
             if let Label::Oneof(oneof) = field.label
                 && let Some(former) = oneof_members.insert(oneof, position)
@@ -84,6 +86,7 @@ impl Decoder<'_> {
             });
             collected.map_err(|error| error.within(&field.name))?;
         }
+
         for (field, values) in message.fields.iter().zip(&occurrences) {
             let value = self.field(field, values, depth);
             if let Some(value) = value.map_err(|error| error.within(&field.name))? {
@@ -91,6 +94,7 @@ impl Decoder<'_> {
                 object.insert(field.name.clone(), value);
             }
         }
+
         Ok(match self.form {
             Form::Natural => json_forms::natural(message, object),
             Form::Shown | Form::Unnamed | Form::RepeatedKeys | Form::Entries => object.into(),
@@ -156,6 +160,7 @@ impl Decoder<'_> {
             Wire::Fixed32(bits) => bits.into(),
             Wire::Bytes(_) => 0,
         };
+
         Ok(match kind {
             Kind::Double => scalar::from_double(f64::from_bits(bits)),
             Kind::Float => scalar::from_float(f32::from_bits(bits as u32)),

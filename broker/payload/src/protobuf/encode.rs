@@ -86,6 +86,7 @@ impl Encoder<'_> {
             .find(|message| name == Some(message.name.as_str()));
         let unknown = || PayloadError::new("the schema has no such message").within("@type");
         let packed = packed.ok_or_else(unknown)?;
+
         let object = scalar::object(json)?;
         let depth = descend(depth)?;
         let bytes = if packed.google_name().is_some_and(json_forms::has_own_form) {
@@ -98,6 +99,7 @@ impl Encoder<'_> {
         };
         // The check of the whole payload does not look into these bytes.
         check_message(self.descriptors, packed, &bytes, depth)?;
+
         let mut out = Vec::new();
         wire::put(&mut out, 1, Wire::Bytes(url.as_bytes()));
         wire::put(&mut out, 2, Wire::Bytes(&bytes));
@@ -153,6 +155,7 @@ impl Encoder<'_> {
             }
         }
         given.sort_by_key(|(field, _)| field.number);
+
         let mut oneofs = BTreeSet::new();
         let mut out = Vec::new();
         for (field, value) in given {
@@ -249,6 +252,7 @@ impl Encoder<'_> {
             let number = number.ok_or_else(|| PayloadError::new("the enum has no such value"))?;
             return Ok(Wire::Varint(*number as u64));
         }
+
         let unquoted = json.as_str().and_then(|text| {
             let number = text.parse().map(Value::Number);
             number.or_else(|_| text.parse().map(Value::Bool)).ok()
@@ -257,6 +261,7 @@ impl Encoder<'_> {
         let is_integer = !matches!(kind, Kind::Double | Kind::Float);
         let whole = json_forms::whole_number(json).filter(|_| is_integer);
         let json = whole.as_ref().unwrap_or(json);
+
         Ok(match kind {
             Kind::Double => Wire::Fixed64(scalar::double(json)?.to_bits()),
             Kind::Float => Wire::Fixed32(scalar::float(json)?.to_bits()),

@@ -32,6 +32,7 @@ fn built_in_imports(files: &[ParsedFile<'_>]) -> Result<BTreeMap<String, String>
                 if built_in.contains_key(&path) || files.iter().any(|given| given.name == path) {
                     continue;
                 }
+
                 let reason = format!("the import `{}` was not found", quote(&path));
                 let text = well_known::text(&path).or_else(|| well_known::unreferenced(&path));
                 let text = text.ok_or_else(|| SchemaError::new(file.name, *line, reason))?;
@@ -76,6 +77,7 @@ fn link_files(
         root: root(&files[0], wanted)?,
         ..Descriptors::default()
     };
+
     // `protoc` and Java count differently behind a map. If both name a message, `protoc` wins,
     // because the broker's own prefixes count as `protoc` does.
     for (position, message) in files[0].messages.iter().enumerate() {
@@ -89,6 +91,7 @@ fn link_files(
     }
     let root = &files[0].messages[descriptors.root];
     descriptors.is_root_behind_map = root.indexes != root.declared_indexes;
+
     for file in files {
         for message in &file.messages {
             descriptors.messages.push(link(&file, message, &symbols)?);
@@ -97,6 +100,7 @@ fn link_files(
             .enums
             .extend(file.enums.into_iter().map(|parsed| parsed.values));
     }
+
     Ok(descriptors)
 }
 
@@ -130,6 +134,7 @@ fn root(file: &ParsedFile<'_>, wanted: Option<&str>) -> Result<usize, SchemaErro
         Some(name) => message.name == name || qualify(file.package, &message.name) == name,
         None => message.indexes == [0],
     });
+
     found.ok_or_else(|| {
         let outer = file
             .messages
@@ -190,6 +195,7 @@ fn link(
             return Err(error(format!("the field number {number} is used twice")));
         }
     }
+
     for range in &parsed.reserved {
         let first = u32::try_from(*range.start()).unwrap_or(0);
         if let Some((number, _)) = fields.range(first..).next()
@@ -199,6 +205,7 @@ fn link(
             return Err(SchemaError::new(file.name, parsed.line, reason));
         }
     }
+
     let required = fields
         .values()
         .filter(|field| field.label == Label::Required);

@@ -262,6 +262,7 @@ impl<'a> Parser<'a> {
         let declared_index = parent.nested_count - parent.map_count;
         let mut message = self.nest(parent, name)?;
         message.declared_indexes = [&parent.declared_indexes[..], &[declared_index]].concat();
+
         let mut reserved_names = BTreeSet::new();
         self.tokens.expect("{")?;
         while !self.tokens.accept("}") {
@@ -282,12 +283,14 @@ impl<'a> Parser<'a> {
                 message.fields.push(field);
             }
         }
+
         for field in &message.fields {
             if reserved_names.contains(field.name) {
                 let reason = "the field has a reserved name";
                 return Err(SchemaError::new(self.tokens.file, field.line, reason));
             }
         }
+
         message.span = start..self.tokens.span.end;
         self.file.messages.push(message);
         Ok(())
@@ -341,6 +344,7 @@ impl<'a> Parser<'a> {
                 "a field number must be from 1 to {FIELD_NUMBER_MAX}"
             )));
         };
+
         let mut json_name = None;
         for option in self.options()?.windows(3) {
             if let ["json_name", "=", value] = option
@@ -352,6 +356,7 @@ impl<'a> Parser<'a> {
                 *is_packed = *value == "true";
             }
         }
+
         Ok(ParsedField {
             name,
             line,
@@ -389,6 +394,7 @@ impl<'a> Parser<'a> {
         self.tokens.expect(",")?;
         let value = self.type_name()?;
         self.tokens.expect(">")?;
+
         // No declared name can contain a space.
         let entry_type = TypeName {
             text: format!("entry {}", message.nested_count),
@@ -407,6 +413,7 @@ impl<'a> Parser<'a> {
                 json_name: None,
             });
         }
+
         self.file.messages.push(entry);
         message.fields.push(self.field(Label::Map, entry_type)?);
         Ok(())
@@ -416,6 +423,7 @@ impl<'a> Parser<'a> {
         let name = self.tokens.name()?;
         let name = self.scoped(scope, name)?;
         let line = self.tokens.line;
+
         let mut values = Enum::default();
         self.tokens.expect("{")?;
         while !self.tokens.accept("}") {
@@ -433,6 +441,7 @@ impl<'a> Parser<'a> {
                 if values.numbers.insert(symbol.to_owned(), number).is_some() {
                     return Err(self.tokens.error("another value has this name"));
                 }
+
                 values
                     .names
                     .entry(number)
@@ -440,6 +449,7 @@ impl<'a> Parser<'a> {
                 self.options()?;
             }
         }
+
         self.file.enums.push(ParsedEnum { name, line, values });
         Ok(())
     }

@@ -62,6 +62,7 @@ fn edits(
     let messages = file.messages.iter();
     let by_name: BTreeMap<_, _> = messages.map(|message| (&message.name, message)).collect();
     let label = if file.is_proto3 { "" } else { "optional " };
+
     let mut edits = Vec::new();
     for message in file.messages.iter().filter(|message| !message.is_entry()) {
         let scope = qualify(file.package, &message.name);
@@ -69,6 +70,7 @@ fn edits(
             Some((full, _)) if Kind::scalar(&name.text).is_none() => format!(".{full}"),
             _ => name.text.clone(),
         };
+
         for field in &message.fields {
             let entry = by_name.get(&qualify(&message.name, &field.type_name.text));
             let text = match entry.map(|entry| &entry.fields[..]) {
@@ -87,10 +89,12 @@ fn edits(
                 }
                 _ => full(&field.type_name),
             };
+
             *bytes_left = bytes_left.checked_sub(text.len())?;
             edits.push((field.type_name.span.clone(), text));
         }
     }
+
     Some(edits)
 }
 
@@ -114,6 +118,7 @@ pub(crate) fn with_maps(file: &SourceFile) -> Option<String> {
     let parsed = parse(&file.name, text).ok()?;
     let mut entries = BTreeMap::new();
     let mut edits = Vec::new();
+
     // A nested message is listed before its parent.
     for message in &parsed.messages {
         let scope = format!(".{}", qualify(parsed.package, &message.name));
@@ -128,10 +133,12 @@ pub(crate) fn with_maps(file: &SourceFile) -> Option<String> {
                 edits.push((span.clone(), String::new()));
             }
         }
+
         if let Some(map) = as_map(message) {
             entries.insert(scope, (message.span.clone(), map));
         }
     }
+
     (!edits.is_empty()).then(|| apply(text, edits))
 }
 

@@ -30,6 +30,7 @@ pub(crate) fn may_be_stricter(newer: &Descriptors, older: &Descriptors) -> bool 
         if !seen.insert((new, old)) {
             continue;
         }
+
         let old = &older.messages[old];
         for field in &newer.messages[new].fields {
             let former = old.position(field.number).map(|at| &old.fields[at]);
@@ -40,6 +41,7 @@ pub(crate) fn may_be_stricter(newer: &Descriptors, older: &Descriptors) -> bool 
             if is_stricter || steps > COMPARISON_STEPS_MAX {
                 return true;
             }
+
             if let (Kind::Message(new), Some(Kind::Message(old))) =
                 (field.kind, former.map(|former| former.kind))
             {
@@ -47,5 +49,6 @@ pub(crate) fn may_be_stricter(newer: &Descriptors, older: &Descriptors) -> bool 
             }
         }
     }
+
     false
 }

@@ -54,6 +54,7 @@ impl<'a> Tokens<'a> {
             };
             let unclosed = || SchemaError::new(file, line, "a string or a comment is not closed");
             let (token, rest) = text.split_at(length.ok_or_else(unclosed)?);
+
             let is_comment = first == '/' && token.len() > 1;
             if !is_comment && !first.is_whitespace() {
                 unread.push(Token {
@@ -62,10 +63,12 @@ impl<'a> Tokens<'a> {
                     offset,
                 });
             }
+
             line += token.matches('\n').count();
             offset += token.len();
             text = rest;
         }
+
         unread.reverse();
         Ok(Self {
             file,
