@@ -179,14 +179,15 @@ impl Schema {
     /// Like [`Self::decode_framed`], in any form.
     pub fn decode_framed_as(&self, framed: &[u8], form: Form) -> Result<Value, PayloadError> {
         let mut indexes = Vec::new();
-        let bare = frame::strip(self.format(), framed, |index| indexes.push(index));
-        let bare = bare.ok_or_else(|| PayloadError::new("the prefix is malformed"))?;
+        let bare = frame::strip(self.format(), framed, |index| indexes.push(index))
+            .ok_or_else(|| PayloadError::new("the prefix is malformed"))?;
         let Compiled::Protobuf(descriptors) = &self.0 else {
             return self.decode_as(bare, form);
         };
 
-        let message = descriptors.by_indexes(&indexes);
-        let message = message.ok_or_else(|| PayloadError::new("the prefix names no message"))?;
+        let message = descriptors
+            .by_indexes(&indexes)
+            .ok_or_else(|| PayloadError::new("the prefix names no message"))?;
         protobuf::decode(descriptors, message, bare, form)
     }
 

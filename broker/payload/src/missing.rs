@@ -23,7 +23,9 @@ impl MissingReference {
     pub fn leads_to_schema(&self, file: &SourceFile) -> bool {
         let document: Value = serde_json::from_str(file.content()).unwrap_or_default();
         json_schema::has_keyword(&document)
-            || (document.pointer(&self.pointer)).is_some_and(json_schema::has_keyword)
+            || document
+                .pointer(&self.pointer)
+                .is_some_and(json_schema::has_keyword)
     }
 }
 

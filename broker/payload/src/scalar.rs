@@ -50,8 +50,10 @@ pub(crate) fn float(value: &Value) -> Result<f32, PayloadError> {
 }
 
 pub(crate) fn integer<T: TryFrom<i128>>(value: &Value) -> Result<T, PayloadError> {
-    let number = value.as_number().and_then(serde_json::Number::as_i128);
-    let number = number.ok_or_else(|| PayloadError::new("expected an integer"))?;
+    let number = value
+        .as_number()
+        .and_then(serde_json::Number::as_i128)
+        .ok_or_else(|| PayloadError::new("expected an integer"))?;
     T::try_from(number).map_err(|_| PayloadError::new("the number is out of range"))
 }
 

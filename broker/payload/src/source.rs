@@ -105,21 +105,26 @@ impl Source {
     /// Returns an import that the files leave to a built-in file, which nodes below feature level 6
     /// lack. Those nodes can compile every other valid schema.
     pub fn import_of_level_6(&self) -> Option<String> {
-        let files = self
-            .files
+        if self.format != Format::Protobuf {
+            return None;
+        }
+
+        self.files
             .iter()
-            .filter(|_| self.format == Format::Protobuf);
-        let mut all = files.flat_map(|file| imports(file).unwrap_or_default());
-        all.find(|path| {
-            protobuf::is_new_built_in(path) && self.files.iter().all(|file| file.name != *path)
-        })
+            .flat_map(|file| imports(file).unwrap_or_default())
+            .find(|path| {
+                protobuf::is_new_built_in(path) && self.files.iter().all(|file| file.name != *path)
+            })
     }
 
     /// Returns the files with the names of their direct references. Each file comes after its
     /// references. An Avro or JSON root counts as referring to all other files.
     pub fn in_dependency_order(&self) -> Result<Vec<(&SourceFile, Vec<String>)>, SchemaError> {
-        let avro_files = self.files.iter().filter(|_| self.format == Format::Avro);
-        let avro_names = Vec::from_iter(avro_files.map(avro::names));
+        let avro_names = match self.format {
+            Format::Avro => Vec::from_iter(self.files.iter().map(avro::names)),
+            Format::Protobuf | Format::Json => Vec::new(),
+        };
+
         let mut waiting = Vec::new();
         for (index, file) in self.files.iter().enumerate() {
             let others = self.files[1..].iter().map(|other| other.name.clone());
@@ -143,8 +148,7 @@ impl Source {
             let is_waiting = |name: &String| waiting.iter().any(|(file, _)| file.name == *name);
             let ready = waiting
                 .iter()
-                .rposition(|(_, names)| !names.iter().any(is_waiting));
-            let ready = ready
+                .rposition(|(_, names)| !names.iter().any(is_waiting))
                 .ok_or_else(|| SchemaError::new(&first.name, 1, "the imports form a cycle"))?;
             ordered.push(waiting.remove(ready));
         }

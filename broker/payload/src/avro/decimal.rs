@@ -32,7 +32,11 @@ impl Decimal {
     /// Encodes a number without rounding it, in `size` bytes or else in as few as possible.
     pub(super) fn bytes(self, number: &Number, size: Option<u64>) -> Result<Vec<u8>, PayloadError> {
         let unfit = || PayloadError::new("the number has too many digits for the decimal");
-        let double = number.as_f64().filter(|_| number.is_f64());
+        let double = if number.is_f64() {
+            number.as_f64()
+        } else {
+            None
+        };
         let text = double.map_or_else(|| number.to_string(), |double| double.to_string());
         let (whole, fraction) = text.split_once('.').unwrap_or((text.as_str(), ""));
         let scale = usize::from(self.scale);
@@ -59,7 +63,11 @@ impl Decimal {
     /// Returns the decimal as a number, or as the text of a number if a double would round it.
     /// Returns `None` if `bytes` is empty or too long.
     pub(super) fn number(self, bytes: &[u8]) -> Option<Value> {
-        let is_negative = *bytes.first().filter(|_| bytes.len() <= BYTES_MAX)? >= 0x80;
+        if bytes.len() > BYTES_MAX {
+            return None;
+        }
+        let is_negative = *bytes.first()? >= 0x80;
+
         let mut digits = vec![0; 3 * bytes.len()];
         let mut multiply_and_add = |factor: u32, mut carry: u32| {
             for digit in digits.iter_mut().rev() {
@@ -75,18 +83,22 @@ impl Decimal {
             multiply_and_add(1, 1);
         }
 
-        let digits = digits.into_iter().skip_while(|digit| *digit == 0);
         let digits: String = digits
+            .into_iter()
+            .skip_while(|digit| *digit == 0)
             .filter_map(|digit| char::from_digit(digit, 10))
             .collect();
         let scale = usize::from(self.scale);
         let padded = format!("{digits:0>width$}", width = scale + 1);
         let (whole, fraction) = padded.split_at(padded.len() - scale);
         let sign = if is_negative { "-" } else { "" };
-        let text = format!("{sign}{whole}.{}", fraction.trim_end_matches('0'));
-        let text = text.trim_end_matches('.');
+        let with_point = format!("{sign}{whole}.{}", fraction.trim_end_matches('0'));
+        let text = with_point.trim_end_matches('.');
+
         let is_exact = digits.trim_end_matches('0').len() <= DOUBLE_DIGITS;
-        let number = text.parse::<Number>().ok().filter(|_| is_exact);
-        Some(number.map_or_else(|| text.into(), Value::Number))
+        Some(match text.parse::<Number>() {
+            Ok(number) if is_exact => Value::Number(number),
+            _ => text.into(),
+        })
     }
 }

@@ -69,8 +69,10 @@ pub(crate) fn compile(source: &Source) -> Result<Types, Failure> {
 
         for used in parser.uses {
             let name = text(used.name)?;
-            let found = parser.definitions.get(&full_name(used.namespace, name));
-            let found = found.or_else(|| parser.definitions.get(name));
+            let found = parser
+                .definitions
+                .get(&full_name(used.namespace, name))
+                .or_else(|| parser.definitions.get(name));
             let unknown = || {
                 let missing = MissingReference {
                     referrer: 0,
@@ -183,8 +185,9 @@ impl<'a> Parser<'a> {
     fn define(&mut self, schema: &'a Value, enclosing: &'a str) -> Result<Type, Fault<'a>> {
         let name = text(member(schema, "name")?)?;
         check_name(&schema["name"], name.rsplit('.').next().unwrap_or(name))?;
-        let namespace = name.rsplit_once('.').map(|(namespace, _)| namespace);
-        let namespace = namespace
+        let namespace = name
+            .rsplit_once('.')
+            .map(|(namespace, _)| namespace)
             .or(schema["namespace"].as_str())
             .unwrap_or(enclosing);
         let name = full_name(namespace, name);

@@ -92,8 +92,8 @@ impl<'a> Reader<'a> {
     }
 
     fn bytes(&mut self) -> Result<&'a [u8], PayloadError> {
-        let length = u64::try_from(self.long()?);
-        let length = length.map_err(|_| PayloadError::new("a length is negative"))?;
+        let length =
+            u64::try_from(self.long()?).map_err(|_| PayloadError::new("a length is negative"))?;
         wire::take(&mut self.rest, length)
     }
 
@@ -131,15 +131,20 @@ impl<'a> Reader<'a> {
         type_id: TypeId,
         depth: usize,
     ) -> Result<(), PayloadError> {
-        let value = self.value(type_id, descend(depth)?);
-        let value = value.map_err(|error| error.within(name))?;
+        let value = self
+            .value(type_id, descend(depth)?)
+            .map_err(|error| error.within(name))?;
         self.build(VALUE_BYTES + name.len(), || {
             drop(object.insert(name.to_owned(), value))
         })
     }
 
     fn binary(&mut self, bytes: &[u8], decimal: Option<Decimal>) -> Result<Value, PayloadError> {
-        let decimal = decimal.filter(|_| self.form != Form::Shown);
+        let decimal = if self.form == Form::Shown {
+            None
+        } else {
+            decimal
+        };
         self.build(bytes.len(), || {
             let number = decimal.and_then(|decimal| decimal.number(bytes));
             number.unwrap_or_else(|| scalar::from_bytes(bytes))

@@ -76,11 +76,16 @@ impl Types {
 
         let name = |branch: &TypeId| self.all[*branch].name();
         let branches = branches.iter().copied();
-        let exact = branches.clone().find(|branch| name(branch) == key);
+        if let Some(exact) = branches.clone().find(|branch| name(branch) == key) {
+            return Some((exact, inner));
+        }
+
         let mut short =
             branches.filter(|branch| name(branch).rsplit('.').next() == Some(key.as_str()));
-        let found = exact.or_else(|| short.next().filter(|_| short.next().is_none()));
-        Some((found?, inner))
+        match (short.next(), short.next()) {
+            (Some(only), None) => Some((only, inner)),
+            _ => None,
+        }
     }
 
     /// Returns the error for a value that fits two branches.

@@ -134,13 +134,17 @@ impl<'a, 'c> Writer<'a, 'c> {
         size: Option<u64>,
         decimal: Option<Decimal>,
     ) -> Result<Vec<u8>, PayloadError> {
-        match (decimal.filter(|_| self.dialect != Dialect::Default), json) {
-            (Some(decimal), Value::Number(number)) => return decimal.bytes(number, size),
-            // A branch that is only tried must fit, or the text would go to another branch.
-            (Some(_), Value::String(text)) if self.memory.is_some() && resembles_number(text) => {
-                return Err(PayloadError::new("write a decimal's number without quotes"));
+        if self.dialect != Dialect::Default
+            && let Some(decimal) = decimal
+        {
+            match json {
+                Value::Number(number) => return decimal.bytes(number, size),
+                // A branch that is only tried must fit, or the text would go to another branch.
+                Value::String(text) if self.memory.is_some() && resembles_number(text) => {
+                    return Err(PayloadError::new("write a decimal's number without quotes"));
+                }
+                _ => {}
             }
-            _ => {}
         }
         if self.dialect == Dialect::Shown {
             return scalar::bytes(json);
@@ -304,8 +308,10 @@ impl<'a, 'c> Writer<'a, 'c> {
         let dialect = self.dialect;
         for field in fields {
             let given = object.get(&field.name);
-            let value = given.or(field.default.as_ref());
-            let value = value.ok_or_else(|| PayloadError::missing(&field.name))?;
+            let value = given
+                .or(field.default.as_ref())
+                .ok_or_else(|| PayloadError::missing(&field.name))?;
+
             self.dialect = given.map_or(Dialect::Default, |_| dialect);
             let written = self.value(field.type_id, value, descend(depth)?);
             self.dialect = dialect;

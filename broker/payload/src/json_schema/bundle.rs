@@ -59,9 +59,9 @@ pub(crate) fn bundle(source: &Source) -> Result<String, SchemaError> {
 
         let definitions = members
             .entry("definitions")
-            .or_insert_with(|| Map::new().into());
-        let definitions = definitions.as_object_mut();
-        let definitions = definitions.ok_or_else(|| fault(root, "`definitions` is no object"))?;
+            .or_insert_with(|| Map::new().into())
+            .as_object_mut()
+            .ok_or_else(|| fault(root, "`definitions` is no object"))?;
         for (document, key) in others {
             let mut copy = bundler.copy(document, "")?;
             if let Some(members) = copy.as_object_mut() {
@@ -104,8 +104,10 @@ impl Bundler<'_> {
         let has_keywords = !matches!(under, "properties" | "definitions" | "$defs");
         let mut copy = Map::new();
         for (key, member) in members {
-            let reference = member.as_str().filter(|_| key == "$ref");
-            let target = reference.and_then(|text| self.references.resolve(value, text));
+            let target = match member.as_str() {
+                Some(reference) if key == "$ref" => self.references.resolve(value, reference),
+                _ => None,
+            };
             let member = match (key.as_str(), target) {
                 ("$id", _) if member.is_string() => continue,
                 ("const" | "enum" | "default" | "examples", _) if has_keywords => member.clone(),

@@ -60,7 +60,9 @@ impl Proof {
         let rules = sides.wanted.all_of(Some(wanted), &mut self.steps);
         self.open.push(pair);
         let is_proved = self.spend(known.len() * rules.len())
-            && (rules.iter()).all(|rule| known.iter().any(|known| self.rule(sides, known, rule)));
+            && rules
+                .iter()
+                .all(|rule| known.iter().any(|known| self.rule(sides, known, rule)));
         self.open.pop();
         is_proved
     }
@@ -78,7 +80,8 @@ impl Proof {
         use Rule::*;
         match (given, wanted) {
             (Never, _) | (UniqueItems, UniqueItems) => true,
-            (Type(old), Type(new)) => (old.iter())
+            (Type(old), Type(new)) => old
+                .iter()
                 .all(|name| new.contains(name) || (*name == "integer" && new.contains(&"number"))),
             (Enum(old), Enum(new)) => self.spend(old.len()) && old.is_subset(new),
             (
@@ -125,11 +128,16 @@ impl Proof {
                 old_name == name && self.rule(sides, old, new)
             }
             // Only a dependent subschema is still an `AllOf` here, and that has one member.
-            (AnyOf(old), AnyOf(new)) | (AllOf(old), AllOf(new)) => (old.iter())
-                .all(|old| (new.iter()).any(|new| self.implies(sides, Some(*old), Some(*new)))),
+            (AnyOf(old), AnyOf(new)) | (AllOf(old), AllOf(new)) => old.iter().all(|old| {
+                new.iter()
+                    .any(|new| self.implies(sides, Some(*old), Some(*new)))
+            }),
             (OneOf(old), OneOf(new)) => {
                 old.len() == new.len()
-                    && (old.iter().zip(new)).all(|(old, new)| self.is_same(sides, *old, *new))
+                    && old
+                        .iter()
+                        .zip(new)
+                        .all(|(old, new)| self.is_same(sides, *old, *new))
             }
             (
                 If {
@@ -154,7 +162,12 @@ impl Proof {
     fn properties(&mut self, sides: Sides<'_>, old: &Properties, new: &Properties) -> bool {
         let mut patterns = old.patterns.iter().zip(&new.patterns);
         // A name that matches a pattern is exempt from `additionalProperties`.
-        let old_others = old.others.filter(|_| old.patterns.is_empty());
+        let old_others = if old.patterns.is_empty() {
+            old.others
+        } else {
+            None
+        };
+
         old.patterns.len() == new.patterns.len()
             && patterns.all(|((old_pattern, old), (pattern, new))| {
                 old_pattern.regex.as_str() == pattern.regex.as_str()

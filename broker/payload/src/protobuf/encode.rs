@@ -90,8 +90,10 @@ impl Encoder<'_> {
         let object = scalar::object(json)?;
         let depth = descend(depth)?;
         let bytes = if packed.google_name().is_some_and(json_forms::has_own_form) {
-            let value = object.get("value").filter(|_| object.len() == 2);
-            let value = value.ok_or_else(|| PayloadError::new("expected `@type` and `value`"))?;
+            let value = match object.get("value") {
+                Some(value) if object.len() == 2 => value,
+                _ => return Err(PayloadError::new("expected `@type` and `value`")),
+            };
             self.message(packed, value, depth)?
         } else {
             let members = object.iter().map(|(key, value)| (key.as_str(), value));
@@ -248,8 +250,10 @@ impl Encoder<'_> {
         if let (Kind::Enum(position), Some(name)) = (kind, json.as_str())
             && name.parse::<i32>().is_err()
         {
-            let number = self.descriptors.enums[position].numbers.get(name);
-            let number = number.ok_or_else(|| PayloadError::new("the enum has no such value"))?;
+            let number = self.descriptors.enums[position]
+                .numbers
+                .get(name)
+                .ok_or_else(|| PayloadError::new("the enum has no such value"))?;
             return Ok(Wire::Varint(*number as u64));
         }
 
@@ -258,8 +262,10 @@ impl Encoder<'_> {
             number.or_else(|_| text.parse().map(Value::Bool)).ok()
         });
         let json = unquoted.as_ref().unwrap_or(json);
-        let is_integer = !matches!(kind, Kind::Double | Kind::Float);
-        let whole = json_forms::whole_number(json).filter(|_| is_integer);
+        let whole = match kind {
+            Kind::Double | Kind::Float => None,
+            _ => json_forms::whole_number(json),
+        };
         let json = whole.as_ref().unwrap_or(json);
 
         Ok(match kind {

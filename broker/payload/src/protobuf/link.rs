@@ -34,8 +34,10 @@ fn built_in_imports(files: &[ParsedFile<'_>]) -> Result<BTreeMap<String, String>
                 }
 
                 let reason = format!("the import `{}` was not found", quote(&path));
-                let text = well_known::text(&path).or_else(|| well_known::unreferenced(&path));
-                let text = text.ok_or_else(|| SchemaError::new(file.name, *line, reason))?;
+                let text = well_known::text(&path)
+                    .or_else(|| well_known::unreferenced(&path))
+                    .ok_or_else(|| SchemaError::new(file.name, *line, reason))?;
+
                 let imports = parse(&path, &text)?.imports;
                 waiting.extend(imports.into_iter().map(|(import, _)| import.to_owned()));
                 built_in.insert(path, text);
@@ -136,13 +138,16 @@ fn root(file: &ParsedFile<'_>, wanted: Option<&str>) -> Result<usize, SchemaErro
     });
 
     found.ok_or_else(|| {
-        let outer = file
+        let names: Vec<_> = file
             .messages
             .iter()
-            .filter(|message| message.indexes.len() == 1);
-        let names: Vec<_> = outer.map(|message| message.name.as_str()).collect();
+            .filter(|message| message.indexes.len() == 1)
+            .map(|message| message.name.as_str())
+            .collect();
         let mut reason = "the file has no message".to_owned();
-        if let Some(name) = wanted.filter(|_| !names.is_empty()) {
+        if let Some(name) = wanted
+            && !names.is_empty()
+        {
             reason += &format!(" `{}`; it has {}", quote(name), quote(&names.join(", ")));
         }
         SchemaError::new(file.name, 1, reason)
@@ -179,8 +184,10 @@ fn link(
         let error = |reason| SchemaError::new(file.name, field.line, reason);
         let number = field.number;
         let type_name = &field.type_name.text;
-        let kind = Kind::scalar(type_name).or_else(|| Some(*resolve(symbols, &name, type_name)?.1));
-        let kind = kind.ok_or_else(|| error(format!("unknown type `{}`", quote(type_name))))?;
+        let kind = Kind::scalar(type_name)
+            .or_else(|| Some(*resolve(symbols, &name, type_name)?.1))
+            .ok_or_else(|| error(format!("unknown type `{}`", quote(type_name))))?;
+
         if !names.insert(field.name) {
             return Err(error(format!("`{}` is defined twice", quote(field.name))));
         }

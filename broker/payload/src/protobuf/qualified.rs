@@ -59,8 +59,11 @@ fn edits(
     maps: Maps,
     bytes_left: &mut usize,
 ) -> Option<Vec<(Range<usize>, String)>> {
-    let messages = file.messages.iter();
-    let by_name: BTreeMap<_, _> = messages.map(|message| (&message.name, message)).collect();
+    let by_name: BTreeMap<_, _> = file
+        .messages
+        .iter()
+        .map(|message| (&message.name, message))
+        .collect();
     let label = if file.is_proto3 { "" } else { "optional " };
 
     let mut edits = Vec::new();
