@@ -105,10 +105,12 @@ impl Bridges {
         let mut common = self.remote(section, &name)?;
         let local_user = section.text(&["local_username"]);
         common.local_user = has_security.then(|| local_user.unwrap_or_else(|| SUPER_USER.into()));
+
         let mut specs = section.topics(&common, section.queued(queues_qos_0)?)?;
         if specs.is_empty() {
             return Ok(Err("it has no topic that a link can carry".to_owned()));
         }
+
         // The first link inherits the remote session and the commands queued there, so a link with
         // inbound topics must come first.
         specs.sort_by_key(|spec| spec.inbound.is_empty());
@@ -119,6 +121,7 @@ impl Bridges {
                 specs.len()
             )));
         }
+
         for (number, mut spec) in specs.into_iter().enumerate() {
             let name = self.unused_name(&name);
             if number > 0 {
@@ -131,11 +134,13 @@ impl Bridges {
             }
             self.links.push((name, spec));
         }
+
         if common.state_topic.is_some() {
             self.notes.push(connection.note(
                 "its notifications are published at the remote, and not to this node's own clients",
             ));
         }
+
         if self
             .links
             .iter()
@@ -147,6 +152,7 @@ impl Bridges {
                  of its topic, until `mainstem link retry`",
             ));
         }
+
         let skips = |(_, spec): &(String, LinkSpec)| spec.live_qos0 || !spec.live.is_empty();
         if self.links[known..].iter().any(skips) {
             self.notes.push(connection.note(&format!(
@@ -154,6 +160,7 @@ impl Bridges {
                  alter {name} --reset live --reset live-qos0` sends it"
             )));
         }
+
         if let Some(user) = &common.local_user {
             let rights = match user.as_str() {
                 SUPER_USER => {
@@ -166,18 +173,21 @@ impl Bridges {
                  USER` changes that"
             )));
         }
+
         Ok(Ok(()))
     }
 
     /// Builds the part of the spec that all links of a bridge share: everything except the topics.
     fn remote(&mut self, section: &Section<'_>, name: &str) -> Result<LinkSpec, Failure> {
         section.mark_equivalents();
+
         let mut keep = |suffix: &str, content: Vec<u8>| {
             self.secrets.push((format!("{name}.{suffix}"), content));
             format!("{name}.{suffix}")
         };
         let password = section.text(&["remote_password", "password"]);
         let password_file = password.map(|text| keep("password", text.into_bytes()));
+
         let mut copy = |option: &str, suffix: &str| -> Result<Option<String>, Failure> {
             let Some(line) = section.take(&[option]) else {
                 return Ok(None);
@@ -188,11 +198,13 @@ impl Bridges {
         let is_tls = ca.is_some()
             || !section.all(&["bridge_capath"]).is_empty()
             || flag(section.take(&["bridge_tls_use_os_certs"]))? == Some(true);
+
         let keep_alive = section.take(&["keepalive_interval"]).map(Line::number);
         let client_id = section.text(&["remote_clientid", "clientid"]);
         let client_id = client_id.unwrap_or_else(|| section.default_client_id());
         let packet_bytes_max = section.take(&["bridge_max_packet_size"]).map(Line::number);
         let protocol = section.protocol()?;
+
         Ok(LinkSpec {
             on_reject: Some("set-aside".to_owned()),
             // Mosquitto accepts certificates that rustls does not.
@@ -374,12 +386,14 @@ impl<'a> Section<'a> {
             if pattern.is_empty() && (local.is_empty() || remote.is_empty()) {
                 return Err(line.bad("an empty pattern needs a local and a remote topic"));
             }
+
             let is_live = direction != "in"
                 && (queued == Queued::None || (queued == Queued::AboveQos0 && qos == "0"));
             match qos {
                 "1" => line.carry_over(),
                 _ => line.leave_out("the link carries these topics at QoS 1"),
             }
+
             let is_same =
                 |spec: &LinkSpec| spec.local_prefix == local && spec.remote_prefix == remote;
             let place = specs.iter().position(is_same).unwrap_or_else(|| {
@@ -391,6 +405,7 @@ impl<'a> Section<'a> {
                 specs.len() - 1
             });
             let spec = &mut specs[place];
+
             for (opposite, filters) in [("in", &mut spec.out), ("out", &mut spec.inbound)] {
                 if direction != opposite && !filters.iter().any(|filter| filter == pattern) {
                     filters.push(pattern.to_owned());
@@ -403,6 +418,7 @@ impl<'a> Section<'a> {
                 spec.live.extend(is_live.then(|| pattern.to_owned()));
             }
         }
+
         for spec in &mut specs {
             // Mosquitto queues a message if any line that matches it does.
             let mut waiting = spec.out.clone();
@@ -414,6 +430,7 @@ impl<'a> Section<'a> {
             };
             spec.live.retain(|live| !is_queued(live));
         }
+
         Ok(specs)
     }
 }

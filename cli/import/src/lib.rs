@@ -137,11 +137,13 @@ fn import(arguments: &MosquittoArguments, start_node: StartNode) -> Result<Repor
     if !bridges.links.is_empty() {
         settings.set_path("mainstem.link.secrets.dir", &dir.join(LINK_SECRETS))?;
     }
+
     let is_new = !dir.exists();
     fs::create_dir_all(&dir).map_err(at(&dir))?;
     if fs::read_dir(&dir).map_err(at(&dir))?.next().is_some() {
         return Err(at(&dir)("the directory is not empty"));
     }
+
     // The file is created exclusively, so only one of two concurrent imports into a directory
     // continues.
     create(&dir.join(UNFINISHED_CONFIG), 0o644, b"")?;
@@ -157,6 +159,7 @@ fn import(arguments: &MosquittoArguments, start_node: StartNode) -> Result<Repor
                 let _ = fs::remove_dir(&dir);
             }
         })?;
+
     stored.notes = [
         conf.left_out(),
         settings.notes,
@@ -184,6 +187,7 @@ fn write(
     start_node: StartNode,
 ) -> Result<store::StoreReport, Failure> {
     let route = (!arguments.no_route).then_some(arguments.route_topic.as_str());
+
     let unfinished = dir.join(UNFINISHED_CONFIG);
     let written = fs::write(&unfinished, settings.toml());
     let synced = written.and_then(|()| fs::File::open(&unfinished)?.sync_all());
@@ -197,11 +201,13 @@ fn write(
         )?;
     }
     bridges.write_secrets(&dir.join(LINK_SECRETS))?;
+
     let loaded = load(Some(&unfinished), Sources::default());
     let config = loaded.config.map_err(|errors| {
         let lines: Vec<_> = errors.0.iter().map(ToString::to_string).collect();
         Failure(lines.join("\n"))
     })?;
+
     let scheduler = Scheduler::start(SchedulerOptions::new(std::thread::available_parallelism()?))?;
     let env = scheduler.env();
     let stored = scheduler.block_on(Box::pin(async {
@@ -214,6 +220,7 @@ fn write(
     }));
     scheduler.shut_down(BLOCKED_THREADS_WAIT_MAX);
     let stored = stored?;
+
     if !stored.lost.is_empty() && !arguments.allow_message_loss {
         let shown = &stored.lost[..stored.lost.len().min(LOSSES_SHOWN_MAX)];
         return Err(Failure(format!(
@@ -222,6 +229,7 @@ fn write(
             shown.join("\n")
         )));
     }
+
     fs::rename(&unfinished, dir.join(CONFIG)).map_err(at(dir))?;
     let synced = fs::File::open(dir).and_then(|dir| dir.sync_all());
     synced.map_err(at(dir))?;

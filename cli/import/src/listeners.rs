@@ -53,6 +53,7 @@ pub(super) fn map(
             )));
         }
     }
+
     let all_allow_anonymous = listeners.iter().all(|listener| listener.allows_anonymous);
     // A certificate that names no user is rejected only by a login, which needs security.
     let identities = conf.all(&["use_identity_as_username"]);
@@ -61,17 +62,20 @@ pub(super) fn map(
         .any(|line| matches!(line.flag(), Ok(true)));
     settings.has_security =
         source.has_passwords || source.has_rules || needs_names || !all_allow_anonymous;
+
     settings.set("mqtt.listen", "");
     settings.set("mqtt.ws.listen", "");
     if settings.has_security && !source.has_passwords {
         let is_open = listeners.iter().any(|listener| listener.allows_anonymous);
         settings.set("mqtt.allow.unknown.user", is_open);
     }
+
     if let Some(line) = conf.all(&["clientid_prefixes"]).pop() {
         return Err(line.bad(
             "remove the line from a copy of the file, and set mqtt.client.id.pattern after the import",
         ));
     }
+
     let mut problems = Vec::new();
     for listener in &listeners {
         let problem = listener.problem(source)?;
@@ -82,6 +86,7 @@ pub(super) fn map(
             (None, _) => listener.set(source, settings)?,
         }
     }
+
     if problems.len() == listeners.len() {
         problems.push("no listener is left: change or add one in a copy of the file".to_owned());
         return Err(Failure(problems.join("\n")));
@@ -115,6 +120,7 @@ impl<'a> Listener<'a> {
                 )
             }
         };
+
         let anonymous = if conf.is_per_listener()? {
             conf.take_of(number, "allow_anonymous")
         } else {
@@ -126,6 +132,7 @@ impl<'a> Listener<'a> {
         )?;
         let anonymous = anonymous.unwrap_or(line.is_none() && !source.has_passwords);
         let ids_are_users = flag(conf.take_of(number, "use_username_as_clientid"))? == Some(true);
+
         let mut listener = Self {
             conf,
             number,
@@ -211,20 +218,24 @@ impl<'a> Listener<'a> {
         } else {
             (names_users || needs_certificate) && !self.has("psk_hint")
         };
+
         let gains_passwords = source.has_passwords
             && !(self.allows_anonymous || names_users || checks_passwords(self.conf, self.number)?);
         // Mosquitto still runs its login for a name from a proxy, and that login has no password.
         let rejects_proxy_users = has_proxy_identity
             && (!self.admits_unchecked || checks_passwords(self.conf, self.number)?);
+
         let mount_point = self.last("mount_point").map_or("", |line| &line.text.value);
         let has_special_mount_point = mount_point.starts_with('$')
             || ["%u", "%c", "${"]
                 .iter()
                 .any(|text| mount_point.contains(text));
+
         let checks_proxy_tls = self.is_set("proxy_protocol_v2_require_tls")? && !has_proxy_identity;
         let domain = self.conf.all(&["socket_domain"]);
         let is_ipv6 = |line: &&Line| line.listener == self.number && line.word() == "ipv6";
         let is_ipv6_only = domain.iter().any(is_ipv6) && !self.host.contains(':');
+
         let problems = [
             (self.port == 0, "left out, because it is a Unix socket"),
             (
@@ -298,6 +309,7 @@ impl<'a> Listener<'a> {
         if self.host.parse() == Ok(Ipv6Addr::UNSPECIFIED) {
             settings.set(&self.key("ipv6.only"), true);
         }
+
         let has_tls = self.has_tls();
         let transport = match (self.protocol() == "websockets", has_tls) {
             (false, false) => "tcp",
@@ -306,6 +318,7 @@ impl<'a> Listener<'a> {
             (true, true) => "wss",
         };
         settings.set(&self.key("transport"), transport);
+
         if let Some(line) = self.take("max_connections") {
             let most = line.number::<i32>()?;
             settings.set(
@@ -316,6 +329,7 @@ impl<'a> Listener<'a> {
         if self.take("enable_proxy_protocol").is_some() {
             settings.set(&self.key("proxy.protocol"), true);
         }
+
         if has_tls {
             self.set_tls(settings)?;
         }
@@ -326,6 +340,7 @@ impl<'a> Listener<'a> {
                         other listeners must use them with that prefix";
             self.note(settings, text);
         }
+
         let is_exposed = !LOOPBACK_HOSTS.contains(&host);
         if !settings.has_security {
             if is_exposed {
@@ -333,10 +348,12 @@ impl<'a> Listener<'a> {
             }
             return Ok(());
         }
+
         settings.set(&self.key("allow.anonymous"), self.allows_anonymous);
         if is_exposed && !has_tls {
             settings.set(&self.key("allow.plaintext"), true);
         }
+
         if self.allows_anonymous
             && !self.names_users()?
             && !checks_passwords(self.conf, self.number)?
@@ -384,6 +401,7 @@ impl<'a> Listener<'a> {
             Some((_, "tlsv1.3")) => settings.set(&self.key("min.version"), "TLSv1.3"),
             Some((line, _)) => line.leave_out("the listener needs TLS 1.2 or later"),
         }
+
         let needs_certificate = self.has("certfile") && self.is_set("require_certificate")?;
         for (name, setting, is_used) in [
             ("certfile", "keystore.location", true),
@@ -394,6 +412,7 @@ impl<'a> Listener<'a> {
                 settings.set_path(&self.key(setting), &line.path()?)?;
             }
         }
+
         // The CAs also complete the server's certificate chain. The CAs admit clients only if
         // `client.auth` is set.
         let mut authorities = Vec::new();
@@ -421,6 +440,7 @@ impl<'a> Listener<'a> {
         if needs_certificate {
             settings.set(&self.key("client.auth"), "required");
         }
+
         let hint = self.take("psk_hint");
         if let Some(hint) = hint {
             hint.leave_out("the keys are carried over, but no hint is sent");
@@ -432,6 +452,7 @@ impl<'a> Listener<'a> {
             let keys = keys.ok_or_else(|| hint.bad("it needs psk_file"))?;
             settings.set_path(&self.key("psk.file"), &keys.path()?)?;
         }
+
         if self.is_set("use_identity_as_username")? {
             settings.set(&self.key("principal.mapping.rules"), "MOSQUITTO_IDENTITY");
         } else if self.is_set("use_subject_as_username")? {

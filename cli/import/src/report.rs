@@ -30,6 +30,7 @@ impl Report {
             stored.sessions,
             stored.queued,
         )];
+
         if !stored.notes.is_empty() {
             lines.push("Not carried over, or not exactly:".to_owned());
             lines.extend(stored.notes.iter().map(|note| format!("  {note}")));
@@ -38,6 +39,7 @@ impl Report {
             lines.push("Lost, although Mosquitto would have delivered them:".to_owned());
             lines.extend(stored.lost.iter().map(|loss| format!("  {loss}")));
         }
+
         if self.has_security {
             let file = self.path(PASSWORD);
             lines.push(format!(
@@ -49,6 +51,7 @@ impl Report {
         for name in &self.links {
             lines.push(format!("Then start its link: mainstem link resume {name}"));
         }
+
         let lines: Vec<_> = lines.iter().map(|line| escape::line(line)).collect();
         lines.join("\n")
     }

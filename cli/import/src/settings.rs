@@ -140,6 +140,7 @@ impl Settings {
         self.set("mqtt.persistent.client.expiration", NEVER);
         self.set("mqtt.v3.refusal", "drop");
         self.qos0_limits(conf)?;
+
         for (name, key, range) in NUMBERS {
             let Some(line) = conf.take(&[name]) else {
                 continue;
@@ -153,6 +154,7 @@ impl Settings {
                 );
                 continue;
             }
+
             let number = line.number::<i64>()?;
             let least = *range.start();
             let most = *range.end();
@@ -169,6 +171,7 @@ impl Settings {
                 },
             );
         }
+
         if let Some(line) = conf.take(&["persistent_client_expiration"]) {
             let bad = || line.bad("expected a number and one of s, h, d, w, m and y");
             let seconds = seconds(line.word()).ok_or_else(bad)?;

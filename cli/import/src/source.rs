@@ -99,12 +99,14 @@ impl MosquittoData {
             checks_retained: flag(conf.take(&["check_retain_source"]))?.unwrap_or(true),
             ..Self::default()
         };
+
         let file = |names: &[&str]| -> Result<Option<PathBuf>, Failure> {
             conf.take_one(names)?.map(Line::path).transpose()
         };
         if let Some(path) = file(&PASSWORD_FILE)? {
             source.read_passwords(&path)?;
         }
+
         if let Some(path) = file(&ACL_FILE)? {
             let parsed = parse_acls(&read(&path)?).map_err(at(&path))?;
             source.acls.extend(parsed.acls);
@@ -113,16 +115,19 @@ impl MosquittoData {
             source.note(&path, warnings);
             source.has_rules = true;
         }
+
         source.read_plugins(conf, version)?;
         if source.users.contains_key(SUPER_USER) {
             let reason =
                 format!("Mosquitto has a user {SUPER_USER}, the name of the new super user");
             return Err(Failure(reason));
         }
+
         source.proves_users = source.has_passwords;
         for line in conf.all(&["use_identity_as_username", "use_subject_as_username"]) {
             source.proves_users |= line.flag()?;
         }
+
         source.read_database(conf)?;
         source.take_bridge_queues(conf);
         Ok(source)
@@ -208,9 +213,11 @@ impl MosquittoData {
                 }
             }
         }
+
         for line in conf.all(&["plugin_use"]) {
             line.leave_out("one set of users and ACLs applies to all listeners");
         }
+
         let Some(dynamic) = dynamic else {
             return Ok(());
         };
@@ -220,6 +227,7 @@ impl MosquittoData {
                  either the plugin or the files",
             ));
         }
+
         (self.has_passwords, self.has_rules) = (true, true);
         self.has_dynamic_security = true;
         let line = conf.take_one(&["plugin_opt_config_file", "auth_opt_config_file"])?;
@@ -229,6 +237,7 @@ impl MosquittoData {
         let needs_2_1 = !conf.all(&["global_plugin", "plugin_load"]).is_empty();
         let version = version.or_else(|| needs_2_1.then_some(Version::V2_1));
         let parsed = parse_dynamic_security(&read(&path)?, version).map_err(at(&path))?;
+
         let users = parsed.users.into_iter();
         self.users
             .extend(users.map(|user| (user.name.clone(), user)));

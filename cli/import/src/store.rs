@@ -81,6 +81,7 @@ pub(super) async fn store(
     let broker = node.broker.as_ref().ok_or_else(no_broker)?;
     until(env, || broker.readiness().is_empty()).await?;
     let admin = caller(broker, Protocol::Admin, SUPER_USER, "import");
+
     if let Some(security) = broker.security() {
         store_security(security, &admin, source)
             .await
@@ -88,6 +89,7 @@ pub(super) async fn store(
         let is_known = |name: &String| security.users().id_of(name).is_some();
         until(env, || source.users.keys().all(is_known)).await?;
     }
+
     if let Some(topic) = route {
         let route = NewRoute {
             filter: "#".to_owned(),
@@ -99,6 +101,7 @@ pub(super) async fn store(
         let routes = broker.mqtt().routes();
         routes.add(&admin, &route).await.map_err(rejected)?;
     }
+
     let mut importer = Importer {
         broker,
         source,
@@ -108,6 +111,7 @@ pub(super) async fn store(
     };
     importer.stored.lost.clone_from(&source.lost);
     importer.run(source.checks_retained).await?;
+
     // Links are added last, so that no imported message is sent again. Links start paused, so that
     // the import opens no connection.
     let options = AddOptions {
@@ -118,6 +122,7 @@ pub(super) async fn store(
         let links = node.links.as_ref().ok_or_else(no_broker)?;
         links.add(&admin, name, spec.clone(), options).await?;
     }
+
     Ok(importer.stored)
 }
 
@@ -174,6 +179,7 @@ async fn store_security(
     if !hashed.is_empty() {
         users.import(admin, hashed).await?;
     }
+
     for user in source.users.values() {
         let roles = user.roles.clone();
         if user.hash.is_none() {
@@ -184,6 +190,7 @@ async fn store_security(
             users.set_roles(admin, &user.name, roles).await?;
         }
     }
+
     if !source.acls.is_empty() {
         let acls = source.acls.iter().cloned().collect();
         security.authorizer().create_acls(admin, acls).await?;
@@ -198,6 +205,7 @@ impl Importer<'_> {
         let database = self.database;
         let mut sessions: Vec<_> = database.sessions.iter().collect();
         sessions.retain(|(_, session)| self.session_expiry_s(session) > 0);
+
         let is_live = |id: &u64| self.remaining_s(database.messages[id].expires_s) != Some(0);
         let retained: BTreeSet<u64> = database.retained.iter().copied().filter(is_live).collect();
         let exchanges = sessions.iter().flat_map(|(_, session)| &session.exchanges);
@@ -210,11 +218,13 @@ impl Importer<'_> {
             QoS::ExactlyOnce => true,
         });
         let queued: BTreeSet<u64> = queued.map(|exchange| exchange.message).collect();
+
         let locations = self.append(queued, false, false).await?;
         if locations.values().any(Option::is_none) {
             return Err(Failure("a queued message has no offset".to_owned()));
         }
         self.stored.retained = self.append(retained, true, checks_retained).await?.len();
+
         let mut with_exchanges = Vec::new();
         for sessions in sessions.chunks(SESSIONS_AT_ONCE) {
             let writes = sessions.iter();
@@ -226,6 +236,7 @@ impl Importer<'_> {
                 }
             }
         }
+
         for (client_id, saved) in with_exchanges {
             let queue = self.queue(saved, &locations);
             if needs_connection(saved) {
@@ -237,6 +248,7 @@ impl Importer<'_> {
             }
             self.count(client_id, saved, &queue);
         }
+
         Ok(())
     }
 
@@ -319,11 +331,13 @@ impl Importer<'_> {
                     must_keep_retain: true,
                     empty_is_tombstone: false,
                 };
+
                 let publish = self.publish_of(message, retain);
                 let ticket = broker.mqtt().publisher().append(sender, publish).await;
                 let ticket = self.accepted(&message.topic, as_publisher, ticket)?;
                 tickets.extend(ticket.map(|ticket| (*id, ticket)));
             }
+
             for (id, ticket) in tickets {
                 let location = ticket.located().await;
                 let location =
@@ -331,6 +345,7 @@ impl Importer<'_> {
                 stored.extend(location.map(|location| (id, location)));
             }
         }
+
         Ok(stored)
     }
 
@@ -461,6 +476,7 @@ impl Importer<'_> {
                 "session {client_id}: {unnumbered} queued messages of QoS 0, or beyond 65,535"
             ));
         }
+
         let broker = self.broker;
         let source = self.source;
         let rights_of = |user: &str| {
@@ -475,6 +491,7 @@ impl Importer<'_> {
         } else {
             rights_of("")
         };
+
         let waiting = queue.messages.iter().filter(|queued| !queued.is_released);
         let mut waiting: BTreeSet<u16> = waiting.map(|queued| queued.packet_id).collect();
         let mut withheld = 0;
@@ -483,6 +500,7 @@ impl Importer<'_> {
             if exchange.stage == Stage::Inbound || !waiting.remove(&exchange.packet_id) {
                 continue;
             }
+
             let topic = &source.database.messages[&exchange.message].topic;
             let [is_denied_there, is_denied_here] = [&there, &here].map(|rights| {
                 rights
@@ -497,6 +515,7 @@ impl Importer<'_> {
                 lost += 1;
             }
         }
+
         let text = |count: usize| {
             format!("session {client_id}: {count} queued messages that its client may not read")
         };
@@ -514,6 +533,7 @@ impl Importer<'_> {
         let mut queue = Vec::new();
         let mut packet_ids = BTreeSet::from([0]);
         let mut unnumbered = 0;
+
         let outbound = saved
             .exchanges
             .iter()
@@ -544,6 +564,7 @@ impl Importer<'_> {
                 });
             }
         }
+
         Queue {
             messages: queue,
             unnumbered,

@@ -187,6 +187,7 @@ impl<'a> Parser<'a> {
         if !is_pattern {
             check_no_placeholder(filter)?;
         }
+
         let principal = if is_pattern {
             EVERY_USER
         } else {
@@ -197,6 +198,7 @@ impl<'a> Parser<'a> {
             Authorizer::validate(&acl).map_err(|error| error.message)?;
             self.acls.insert(acl);
         }
+
         match (is_pattern, permission) {
             (false, Permission::Allow) => self.topic_allows.push((line, filter)),
             (true, Permission::Deny) => self.pattern_denies.push((line, filter)),

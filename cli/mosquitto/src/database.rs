@@ -131,6 +131,7 @@ pub fn parse_database(file: &[u8]) -> Result<Database, BadDatabase> {
     if file.is_empty() {
         return Ok(database);
     }
+
     if !file.starts_with(MAGIC) || file.len() < CHUNKS_AT {
         return Err(bad(0, "this is not a Mosquitto database"));
     }
@@ -142,6 +143,7 @@ pub fn parse_database(file: &[u8]) -> Result<Database, BadDatabase> {
         );
         return Err(bad(VERSION_AT, &text));
     }
+
     let mut last_user = LastUser::default();
     while !input.0.is_empty() {
         let offset = file.len() - input.0.len();
@@ -159,6 +161,7 @@ pub fn parse_database(file: &[u8]) -> Result<Database, BadDatabase> {
         };
         read.ok_or_else(|| bad(offset, &format!("this {name} is damaged")))?;
     }
+
     Ok(database)
 }
 
@@ -212,6 +215,7 @@ impl Database {
             _ => return None,
         };
         let client_id = chunk.text(id_bytes)?;
+
         let exchange = Exchange {
             message,
             packet_id,
@@ -220,6 +224,7 @@ impl Database {
             stage,
             subscription_id: chunk.properties()?.1,
         };
+
         if let Some(session) = self.sessions.get_mut(&client_id)
             && self.messages.contains_key(&message)
         {
@@ -387,6 +392,7 @@ impl<'a> ChunkReader<'a> {
         if !self.0.is_empty() && self.varint()? as usize != self.0.len() {
             return None;
         }
+
         while let Some(property) = self.u8() {
             match property {
                 0x01 => found.payload_format = Some(self.u8()?),
@@ -404,6 +410,7 @@ impl<'a> ChunkReader<'a> {
                 _ => return None,
             }
         }
+
         Some((found, subscription_id))
     }
 }

@@ -147,13 +147,16 @@ pub fn parse_dynamic_security(
     };
     let mut file: File = serde_json::from_slice(text).map_err(damaged)?;
     let tree: serde_json::Value = serde_json::from_slice(text).map_err(damaged)?;
+
     let mut left_out = BTreeSet::new();
     dynamic_keys::check(&tree, "", &mut left_out)
         .map_err(|text| BadLines(vec![LineNote { line: 1, text }]))?;
     file.version = version.or_else(|| file.needs_2_1().then_some(Version::V2_1));
+
     let mut found = DynamicSecurity::default();
     found.acls.insert(shared_groups_rule());
     found.notes.extend(left_out);
+
     let mut names = file.roles.iter().map(|role| &role.rolename);
     if let Some(name) =
         names.find(|rolename| *rolename == DEFAULT_ROLE || rolename.starts_with(COPY_PREFIX))
@@ -161,6 +164,7 @@ pub fn parse_dynamic_security(
         let text = format!("the import needs the role name {name}: rename that role");
         return Err(BadLines(vec![LineNote { line: 1, text }]));
     }
+
     for principal in [
         format!("Role:{DEFAULT_ROLE}"),
         Principal::anonymous().0.to_string(),
@@ -170,6 +174,7 @@ pub fn parse_dynamic_security(
             found.acls.insert(acl);
         }
     }
+
     let anonymous = file.groups.iter();
     let anonymous =
         anonymous.filter(|group| file.anonymous_group.as_ref() == Some(&group.groupname));
@@ -190,6 +195,7 @@ pub fn parse_dynamic_security(
             strict.extend(principals);
         }
     }
+
     for client in &file.clients {
         found.add_client(&file, client);
     }
@@ -358,6 +364,7 @@ impl DynamicSecurity {
                 "Mosquitto 2.0 takes %u and %c as plain text (for 2.1, add --mosquitto-version 2.1)"
             }
         };
+
         let denied = file.denied(rule);
         let (permission, filters) = match (rule.acltype, rule.allow) {
             (AclType::Unsubscribe, true) => return,
@@ -380,11 +387,13 @@ impl DynamicSecurity {
             }
             (_, false) => return,
         };
+
         if filters.is_empty()
             && (rule.acltype.is_subscribe() || !file.defaults.publish_client_receive)
         {
             note("reading needs the rights to subscribe and to receive in the same role");
         }
+
         let operation = match rule.acltype {
             AclType::Send => Operation::Write,
             _ => Operation::Read,
@@ -412,6 +421,7 @@ impl DynamicSecurity {
             let name = name.clone();
             ImportedUser { name, hash }.check().err()
         });
+
         // A locked user is still created, so that the roles apply to a certificate with that name.
         let locked = if client.disabled {
             Some("it is disabled".to_owned())
@@ -429,6 +439,7 @@ impl DynamicSecurity {
             let note = format!("client {name}: its password is left out: {reason}");
             self.notes.push(note);
         }
+
         let groups = file.groups.iter();
         let groups =
             groups.filter(|group| group.clients.iter().any(|member| member.username == *name));
@@ -441,6 +452,7 @@ impl DynamicSecurity {
         if !file.defaults.rights().is_empty() {
             roles.insert(DEFAULT_ROLE.to_owned());
         }
+
         self.users.push(DynamicUser {
             name: name.clone(),
             hash: hash.filter(|_| locked.is_none()),

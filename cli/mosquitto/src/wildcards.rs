@@ -27,6 +27,7 @@ pub(super) fn forbid(found: &mut DynamicSecurity, strict: &BTreeSet<String>) {
         }
         !is_left_out
     });
+
     let wide = acls.iter().filter(|acl| reads_wildcard(acl));
     let wide: BTreeSet<_> = wide.map(|acl| acl.principal.clone()).collect();
     let is_in = |set: &BTreeSet<String>, role: &str| set.contains(&format!("Role:{role}"));
@@ -45,6 +46,7 @@ pub(super) fn forbid(found: &mut DynamicSecurity, strict: &BTreeSet<String>) {
             role.insert_str(0, COPY_PREFIX);
         }
     }
+
     let kept = acls.iter().filter(|acl| !reads_wildcard(acl));
     let copies = kept.filter_map(|acl| {
         let role = copied.get(acl.principal.strip_prefix("Role:")?)?;

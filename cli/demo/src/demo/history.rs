@@ -63,6 +63,7 @@ pub(super) async fn produce(demo: &Demo) -> Result<(), ClientError> {
     let recent_s = now_s() - RECENT_S;
     let mut second = now_s() - DAY_S;
     let mut records = Vec::new();
+
     // The time is read anew, so that the history reaches up to the live readings.
     while second < now_s() {
         let is_old = second < recent_s;
@@ -73,11 +74,14 @@ pub(super) async fn produce(demo: &Demo) -> Result<(), ClientError> {
             value: device.reading(timestamp_ms, 0.0),
             timestamp_ms,
         }));
+
         if records.len() >= REQUEST_RECORDS {
             sensors.produce(&records).await?;
             records.clear();
         }
+
         second += if is_old { OLD_STEP_S } else { 1 };
     }
+
     sensors.produce(&records).await
 }

@@ -93,14 +93,17 @@ pub fn start<'a>(
             addresses,
             stop,
         };
+
         history::create_topics(&demo).await?;
         history::produce(&demo).await?;
+
         trouble::start(&demo, directory).await?;
         turbine::start(&demo).await?;
         try_join_all(Device::all().map(|device| DeviceClient::start(&demo, device))).await?;
         dispatcher::start(&demo).await?;
         Analytics::start(&demo).await?;
         sparkplug::start(&demo).await?;
+
         Ok(banner::text(addresses, directory.path()))
     })
 }

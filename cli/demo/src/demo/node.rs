@@ -137,11 +137,13 @@ impl DemoArguments {
         ];
         let mut flags = directory.node_settings();
         flags.extend(paths.map(|(key, path)| setting(key, path.display())));
+
         for (key, port) in LISTENERS {
             let mut address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
             if self.free_ports || TcpListener::bind(address).is_err() {
                 continue;
             }
+
             if self.is_in_container {
                 address.set_ip(Ipv4Addr::UNSPECIFIED.into());
                 flags.push(setting("insecure", true));
@@ -151,6 +153,7 @@ impl DemoArguments {
             }
             flags.push(setting(key, address));
         }
+
         flags.extend(DEMO.map(|(key, value)| setting(key, value)));
         Sources {
             flags,

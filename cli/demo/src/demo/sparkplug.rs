@@ -44,6 +44,7 @@ impl EdgeNode {
         put(&mut bd_seq, 11, Wire::Varint(demo.env.random_u64() % 256));
         let mut payload = Vec::new();
         put(&mut payload, 2, Wire::Bytes(&bd_seq));
+
         let session = MqttSession {
             client_id: NODE.to_owned(),
             is_persistent: false,
@@ -54,6 +55,7 @@ impl EdgeNode {
             host: 0,
         };
         let client = MqttClient::connect(&demo.mqtt(), &session).await?;
+
         let mut node = Self {
             demo: demo.clone(),
             client,
@@ -61,6 +63,7 @@ impl EdgeNode {
         };
         node.publish(&format!("spBv1.0/plant/NBIRTH/{NODE}"), payload)?;
         node.publish_pump("DBIRTH", |name| declaration(name, DOUBLE))?;
+
         Ok(node)
     }
 
