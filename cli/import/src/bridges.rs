@@ -55,9 +55,10 @@ fn topic_words(value: &str) -> Option<impl Iterator<Item = &str>> {
         Some(quoted) => quoted.split_once('"')?,
         None => value.split_once([' ', '\t']).unwrap_or((value, "")),
     };
-    let others = rest.split_ascii_whitespace();
-    let others = others.take_while(|word| !word.starts_with('#'));
-    let others = others.map(|word| if word == "\"\"" { "" } else { word });
+    let others = rest
+        .split_ascii_whitespace()
+        .take_while(|word| !word.starts_with('#'))
+        .map(|word| if word == "\"\"" { "" } else { word });
     Some([pattern].into_iter().chain(others))
 }
 
@@ -200,8 +201,9 @@ impl Bridges {
             || flag(section.take(&["bridge_tls_use_os_certs"]))? == Some(true);
 
         let keep_alive = section.take(&["keepalive_interval"]).map(Line::number);
-        let client_id = section.text(&["remote_clientid", "clientid"]);
-        let client_id = client_id.unwrap_or_else(|| section.default_client_id());
+        let client_id = section
+            .text(&["remote_clientid", "clientid"])
+            .unwrap_or_else(|| section.default_client_id());
         let packet_bytes_max = section.take(&["bridge_max_packet_size"]).map(Line::number);
         let protocol = section.protocol()?;
 
@@ -225,11 +227,10 @@ impl Bridges {
                 .then(|| copy("bridge_keyfile", "key.pem"))
                 .transpose()?
                 .flatten(),
-            alpn: section
-                .text(&["bridge_alpn"])
-                .filter(|_| is_tls)
-                .into_iter()
-                .collect(),
+            alpn: match section.text(&["bridge_alpn"]) {
+                Some(alpn) if is_tls => vec![alpn],
+                _ => Vec::new(),
+            },
             protocol: Some(protocol.to_owned()),
             client_id: Some(client_id),
             keep_alive: Some(keep_alive.transpose()?.unwrap_or(DEFAULT_KEEP_ALIVE_S)),
@@ -328,8 +329,10 @@ impl<'a> Section<'a> {
 
     /// Builds the link's URL. As in Mosquitto, the port follows the last colon of an address.
     fn url(&self, is_tls: bool) -> Result<String, Failure> {
-        let line = self.take(&["address", "addresses"]);
-        let line = line.ok_or_else(|| self.0[0].bad("the bridge has no address"))?;
+        let line = self
+            .take(&["address", "addresses"])
+            .ok_or_else(|| self.0[0].bad("the bridge has no address"))?;
+
         let address = |word: &str| match word.rsplit_once(':') {
             None => format!("{word}:{DEFAULT_PORT}"),
             Some((host, port)) if host.contains(':') && !host.starts_with('[') => {
@@ -375,8 +378,8 @@ impl<'a> Section<'a> {
     fn topics(&self, common: &LinkSpec, queued: Queued) -> Result<Vec<LinkSpec>, Failure> {
         let mut specs: Vec<LinkSpec> = Vec::new();
         for line in self.all(&["topic"]) {
-            let words = topic_words(&line.text.value);
-            let mut words = words.ok_or_else(|| line.bad("the closing quote is missing"))?;
+            let mut words = topic_words(&line.text.value)
+                .ok_or_else(|| line.bad("the closing quote is missing"))?;
             let [pattern, direction, qos, local, remote] =
                 ["", "out", "0", "", ""].map(|default| words.next().unwrap_or(default));
             let direction = direction.to_ascii_lowercase();

@@ -189,9 +189,10 @@ fn write(
     let route = (!arguments.no_route).then_some(arguments.route_topic.as_str());
 
     let unfinished = dir.join(UNFINISHED_CONFIG);
-    let written = fs::write(&unfinished, settings.toml());
-    let synced = written.and_then(|()| fs::File::open(&unfinished)?.sync_all());
-    synced.map_err(at(&unfinished))?;
+    fs::write(&unfinished, settings.toml())
+        .and_then(|()| fs::File::open(&unfinished)?.sync_all())
+        .map_err(at(&unfinished))?;
+
     if settings.has_security {
         let password = generate_password(&*Env::real().random);
         create(
@@ -231,17 +232,22 @@ fn write(
     }
 
     fs::rename(&unfinished, dir.join(CONFIG)).map_err(at(dir))?;
-    let synced = fs::File::open(dir).and_then(|dir| dir.sync_all());
-    synced.map_err(at(dir))?;
+    fs::File::open(dir)
+        .and_then(|dir| dir.sync_all())
+        .map_err(at(dir))?;
     Ok(stored)
 }
 
 fn create(path: &Path, mode: u32, content: &[u8]) -> Result<(), Failure> {
-    let mut options = OpenOptions::new();
-    let options = options.write(true).create_new(true).mode(mode);
-    let mut file = options.open(path).map_err(at(path))?;
-    let written = file.write_all(content);
-    written.and_then(|()| file.sync_all()).map_err(at(path))
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(path)
+        .map_err(at(path))?;
+    file.write_all(content)
+        .and_then(|()| file.sync_all())
+        .map_err(at(path))
 }
 
 /// Returns an error mapper that prefixes each line of the error with `path`.

@@ -43,8 +43,9 @@ pub(super) fn map(
 ) -> Result<(), Failure> {
     let has_default = conf.listeners == 0 || !conf.all(&["port", "bind_address"]).is_empty();
     let numbers = usize::from(!has_default)..=conf.listeners;
-    let listeners = numbers.map(|number| Listener::read(conf, source, number));
-    let listeners = listeners.collect::<Result<Vec<_>, _>>()?;
+    let listeners = numbers
+        .map(|number| Listener::read(conf, source, number))
+        .collect::<Result<Vec<_>, _>>()?;
     for listener in &listeners {
         if source.has_rules && !checks_topics(conf, listener.number)? {
             return Err(Failure(listener.about(
@@ -408,7 +409,9 @@ impl<'a> Listener<'a> {
             ("keyfile", "key.location", self.has("certfile")),
             ("crlfile", "crl.location", needs_certificate),
         ] {
-            if let Some(line) = self.take(name).filter(|_| is_used) {
+            if let Some(line) = self.take(name)
+                && is_used
+            {
                 settings.set_path(&self.key(setting), &line.path()?)?;
             }
         }

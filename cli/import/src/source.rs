@@ -238,9 +238,12 @@ impl MosquittoData {
         let version = version.or_else(|| needs_2_1.then_some(Version::V2_1));
         let parsed = parse_dynamic_security(&read(&path)?, version).map_err(at(&path))?;
 
-        let users = parsed.users.into_iter();
-        self.users
-            .extend(users.map(|user| (user.name.clone(), user)));
+        self.users.extend(
+            parsed
+                .users
+                .into_iter()
+                .map(|user| (user.name.clone(), user)),
+        );
         self.acls.extend(parsed.acls);
         self.note(&path, parsed.notes);
         Ok(())

@@ -170,12 +170,15 @@ async fn store_security(
     source: &MosquittoData,
 ) -> Result<(), AdminError> {
     let users = security.users();
-    let hashed = source.users.values().filter_map(|user| {
-        let name = user.name.clone();
-        let hash = user.hash.clone()?;
-        Some(ImportedUser { name, hash })
-    });
-    let hashed: Vec<_> = hashed.collect();
+    let hashed: Vec<_> = source
+        .users
+        .values()
+        .filter_map(|user| {
+            let name = user.name.clone();
+            let hash = user.hash.clone()?;
+            Some(ImportedUser { name, hash })
+        })
+        .collect();
     if !hashed.is_empty() {
         users.import(admin, hashed).await?;
     }
@@ -227,8 +230,9 @@ impl Importer<'_> {
 
         let mut with_exchanges = Vec::new();
         for sessions in sessions.chunks(SESSIONS_AT_ONCE) {
-            let writes = sessions.iter();
-            let writes = writes.map(|(client_id, saved)| self.write(client_id, saved, &locations));
+            let writes = sessions
+                .iter()
+                .map(|(client_id, saved)| self.write(client_id, saved, &locations));
             let results = join_all(writes).await;
             for (&(client_id, saved), result) in sessions.iter().zip(results) {
                 if self.report(client_id, saved, result)? && !saved.exchanges.is_empty() {
@@ -240,8 +244,10 @@ impl Importer<'_> {
         for (client_id, saved) in with_exchanges {
             let queue = self.queue(saved, &locations);
             if needs_connection(saved) {
-                let session = self.connect(client_id, saved).await;
-                let session = session.map_err(|error| session_failure(client_id, &error))?;
+                let session = self
+                    .connect(client_id, saved)
+                    .await
+                    .map_err(|error| session_failure(client_id, &error))?;
                 self.receive(&session, saved).await?;
                 session.adopt(&queue.messages).await?;
                 session.disconnect(LEAVE).await;
@@ -484,7 +490,13 @@ impl Importer<'_> {
             let subject = Subject::of(&caller(broker, Protocol::Mqtt, user, client_id));
             Some(security.authorizer().mqtt_rights(&subject))
         };
-        let as_saved = || rights_of(&saved.user).filter(|_| !saved.is_user_unsure);
+        let as_saved = || {
+            if saved.is_user_unsure {
+                None
+            } else {
+                rights_of(&saved.user)
+            }
+        };
         let there = as_saved();
         let here = if source.proves_users {
             as_saved()
@@ -492,8 +504,12 @@ impl Importer<'_> {
             rights_of("")
         };
 
-        let waiting = queue.messages.iter().filter(|queued| !queued.is_released);
-        let mut waiting: BTreeSet<u16> = waiting.map(|queued| queued.packet_id).collect();
+        let mut waiting: BTreeSet<u16> = queue
+            .messages
+            .iter()
+            .filter(|queued| !queued.is_released)
+            .map(|queued| queued.packet_id)
+            .collect();
         let mut withheld = 0;
         let mut lost = 0;
         for exchange in &saved.exchanges {

@@ -175,10 +175,12 @@ pub fn parse_dynamic_security(
         }
     }
 
-    let anonymous = file.groups.iter();
-    let anonymous =
-        anonymous.filter(|group| file.anonymous_group.as_ref() == Some(&group.groupname));
-    let anonymous: Vec<_> = anonymous.flat_map(|group| &group.roles).collect();
+    let anonymous: Vec<_> = file
+        .groups
+        .iter()
+        .filter(|group| file.anonymous_group.as_ref() == Some(&group.groupname))
+        .flat_map(|group| &group.roles)
+        .collect();
     let mut strict = BTreeSet::new();
     for role in &file.roles {
         let mut principals = vec![format!("Role:{}", role.rolename)];
@@ -413,9 +415,10 @@ impl DynamicSecurity {
 
     fn add_client(&mut self, file: &File, client: &Client) {
         let name = &client.username;
-        let in_parts = client.password.as_ref();
-        let in_parts =
-            in_parts.map(|hash| format!("$7${}${}${hash}", client.iterations, client.salt));
+        let in_parts = client
+            .password
+            .as_ref()
+            .map(|hash| format!("$7${}${}${hash}", client.iterations, client.salt));
         let hash = client.encoded_password.clone().or(in_parts);
         let damage = hash.clone().and_then(|hash| {
             let name = name.clone();
@@ -440,14 +443,16 @@ impl DynamicSecurity {
             self.notes.push(note);
         }
 
-        let groups = file.groups.iter();
-        let groups =
-            groups.filter(|group| group.clients.iter().any(|member| member.username == *name));
-        let roles = client
+        let groups = file
+            .groups
+            .iter()
+            .filter(|group| group.clients.iter().any(|member| member.username == *name));
+        let mut roles: BTreeSet<_> = client
             .roles
             .iter()
-            .chain(groups.flat_map(|group| &group.roles));
-        let mut roles: BTreeSet<_> = roles.map(|role| role.rolename.clone()).collect();
+            .chain(groups.flat_map(|group| &group.roles))
+            .map(|role| role.rolename.clone())
+            .collect();
         roles.retain(|role| file.roles.iter().any(|defined| defined.rolename == *role));
         if !file.defaults.rights().is_empty() {
             roles.insert(DEFAULT_ROLE.to_owned());
@@ -455,7 +460,7 @@ impl DynamicSecurity {
 
         self.users.push(DynamicUser {
             name: name.clone(),
-            hash: hash.filter(|_| locked.is_none()),
+            hash: if locked.is_none() { hash } else { None },
             roles: roles.into_iter().collect(),
         });
     }

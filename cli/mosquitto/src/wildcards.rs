@@ -28,8 +28,11 @@ pub(super) fn forbid(found: &mut DynamicSecurity, strict: &BTreeSet<String>) {
         !is_left_out
     });
 
-    let wide = acls.iter().filter(|acl| reads_wildcard(acl));
-    let wide: BTreeSet<_> = wide.map(|acl| acl.principal.clone()).collect();
+    let wide: BTreeSet<_> = acls
+        .iter()
+        .filter(|acl| reads_wildcard(acl))
+        .map(|acl| acl.principal.clone())
+        .collect();
     let is_in = |set: &BTreeSet<String>, role: &str| set.contains(&format!("Role:{role}"));
     let mut copied = BTreeSet::new();
     for user in users {
@@ -47,15 +50,17 @@ pub(super) fn forbid(found: &mut DynamicSecurity, strict: &BTreeSet<String>) {
         }
     }
 
-    let kept = acls.iter().filter(|acl| !reads_wildcard(acl));
-    let copies = kept.filter_map(|acl| {
-        let role = copied.get(acl.principal.strip_prefix("Role:")?)?;
-        Some(Acl {
-            principal: format!("Role:{COPY_PREFIX}{role}"),
-            ..acl.clone()
+    let mut copies: BTreeSet<_> = acls
+        .iter()
+        .filter(|acl| !reads_wildcard(acl))
+        .filter_map(|acl| {
+            let role = copied.get(acl.principal.strip_prefix("Role:")?)?;
+            Some(Acl {
+                principal: format!("Role:{COPY_PREFIX}{role}"),
+                ..acl.clone()
+            })
         })
-    });
-    let mut copies: BTreeSet<_> = copies.collect();
+        .collect();
     acls.append(&mut copies);
 }
 

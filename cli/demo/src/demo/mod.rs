@@ -86,8 +86,8 @@ pub fn start<'a>(
     stop: CancellationToken,
 ) -> BoxFuture<'a, Result<String, ClientError>> {
     Box::pin(async move {
-        let addresses = DemoAddresses::of(addresses);
-        let addresses = addresses.ok_or_else(|| ClientError("a listener is missing".to_owned()))?;
+        let addresses = DemoAddresses::of(addresses)
+            .ok_or_else(|| ClientError("a listener is missing".to_owned()))?;
         let demo = Demo {
             env: env.clone(),
             addresses,
