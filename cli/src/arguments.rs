@@ -305,6 +305,7 @@ pub(crate) fn try_parse(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
     let words = remote_command::hoist_command(arguments);
     let words = remote_command::topic::rename_topic_configs(words);
     let words = remote_command::link::rename_ca(words);
+
     let command = help::complete(with_aliases(Cli::command()));
     let matches = command.try_get_matches_from(&words);
     let matches = matches.map_err(|error| near_miss::with_tips(error, &Cli::command(), &words))?;
@@ -374,10 +375,12 @@ impl ServeArguments {
         if self.insecure {
             flags.push(("insecure".to_owned(), "true".to_owned()));
         }
+
         let mut env = mainstem_config::process_env();
         if self.is_entrypoint {
             env.push((IMAGE_VARIABLE.to_owned(), IMAGE_ENTRYPOINT.to_owned()));
         }
+
         Sources {
             file: None,
             env,

@@ -53,12 +53,14 @@ fn check(file: &Path, is_json: bool, unusable_files: UnusableFiles) -> ExitCode 
     sources.env.retain(|(name, _)| name == HOME);
     let loaded = load(Some(file), sources);
     let config = report(&loaded);
+
     let mut warnings: Vec<_> = loaded.warnings.iter().map(ToString::to_string).collect();
     let mut code = ExitCode::from(INVALID);
     if let Some(config) = config {
         warnings.extend(warn_of_files(config, unusable_files));
         code = ExitCode::SUCCESS;
     }
+
     let file = file.display().to_string();
     if is_json {
         let errors: Vec<String> = match &loaded.config {

@@ -33,6 +33,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
 pub(crate) fn complete(root: Command) -> Command {
     let header = *root.get_styles().get_header();
     let literal = *root.get_styles().get_literal();
+
     let mut lines = vec![
         "{about-with-newline}".to_owned(),
         FIRST_STEP.to_owned(),
@@ -49,6 +50,7 @@ pub(crate) fn complete(root: Command) -> Command {
     }
     lines.push(format!("\n{header}Options:{header:#}\n{{options}}\n"));
     lines.push(LAST_WORDS.to_owned());
+
     let path = root.get_name().to_owned();
     let root = root.help_template(lines.join("\n"));
     root.mut_subcommands(|command| with_examples(command, &path))

@@ -65,6 +65,7 @@ fn run_verify(arguments: &VerifyArguments) -> Result<ExitCode, LogError> {
         };
     };
     let summary = verify(&RealFs, &arguments.dir, &mut print)?;
+
     let last = if arguments.json {
         writeln!(out, "{}", summary_json(&summary))
     } else {
@@ -74,12 +75,14 @@ fn run_verify(arguments: &VerifyArguments) -> Result<ExitCode, LogError> {
         .and(last)
         .and_then(|()| out.flush())
         .map_err(|error| io_error(&arguments.dir, error))?;
+
     if lacks_last_segment {
         // A disk that accepts no write at all cannot record a deletion.
         eprintln!(
             "mainstem: a synced segment has no file; it is lost, unless the node deleted it while its disk was full"
         );
     }
+
     Ok(if summary.damage > 0 {
         ExitCode::from(DAMAGED)
     } else if summary.unreadable > 0 {

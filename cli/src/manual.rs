@@ -60,6 +60,7 @@ fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
     let page = page.date("\"\"").source(SOURCE).manual("Mainstem Manual");
     let mut text = Vec::new();
     page.render(&mut text)?;
+
     writeln!(text, ".SH EXAMPLES\n.nf")?;
     for example in help::examples(command.get_bin_name().unwrap_or(name)) {
         // roff would print a hyphen and a curly quote, which a shell does not accept.
@@ -70,6 +71,7 @@ fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
         )?;
     }
     writeln!(text, ".fi")?;
+
     std::fs::write(directory.join(page.get_filename()), text)?;
     let mut shown = command
         .get_subcommands()
@@ -86,6 +88,7 @@ fn synopsis(command: &Command) -> String {
     let mut options: Vec<_> = options.map(ToString::to_string).collect();
     // The usage already has the required options.
     options.retain(|option| !usage.contains(option));
+
     let options = format!("[{}]", options.join("] ["));
     let usage = usage.trim_start_matches("Usage: ");
     usage.replace("[OPTIONS]", &options)

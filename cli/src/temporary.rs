@@ -111,6 +111,7 @@ impl TemporaryNode {
         let Some(file) = self.setup.take() else {
             return Ok(());
         };
+
         let needs_login_or_tls = config.security.enable || config.tls.admin;
         let admin = addresses.admin.filter(|_| !needs_login_or_tls).ok_or(
             "--setup needs an admin listener without security and TLS; use `mainstem apply` instead",

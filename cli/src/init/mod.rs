@@ -79,6 +79,7 @@ fn init(env: &Env, arguments: &InitArguments) -> Result<String, InitError> {
         hosts: &arguments.hosts,
         password: &generate_password(&*env.random),
     };
+
     let issued = certificates::issue(env, &arguments.hosts)?;
     let files = [
         ("mainstem.toml", PUBLIC, deployment.configuration()),
@@ -98,6 +99,7 @@ fn init(env: &Env, arguments: &InitArguments) -> Result<String, InitError> {
         content,
     });
     create_all(&dir, &files)?;
+
     Ok(if arguments.json {
         deployment.json(&files.map(|file| file.name))
     } else {
@@ -111,6 +113,7 @@ fn create_all(dir: &Path, files: &[NewFile]) -> Result<(), InitError> {
     if let Some(path) = paths.find(|path| path.symlink_metadata().is_ok()) {
         return Err(InitError::Exists(path));
     }
+
     fs::create_dir_all(dir).map_err(at(dir))?;
     let mut created = Vec::new();
     let written = files.iter().try_for_each(|file| {
@@ -122,6 +125,7 @@ fn create_all(dir: &Path, files: &[NewFile]) -> Result<(), InitError> {
         let written = open.write_all(file.content.as_bytes());
         written.and_then(|()| open.sync_all()).map_err(at(&path))
     });
+
     if written.is_err() {
         for path in created {
             // Cleanup errors are ignored, so that the original error is reported.

@@ -214,6 +214,7 @@ impl BackupArguments {
     fn write_file(&self, path: &Path) -> Result<ExitCode, CommandError> {
         check_is_file(path, "--to")?;
         check_is_no_subcommand(path)?;
+
         let client = Client::for_secrets(&self.options)?;
         let mut options = OpenOptions::new();
         let file = options.write(true).create_new(true).mode(0o600).open(path);
@@ -222,6 +223,7 @@ impl BackupArguments {
             // Cleanup errors are ignored, because a restore would reject an incomplete file anyway.
             let _ = fs::remove_file(path);
         });
+
         let code = written?.show(&self.options, "backed up")?;
         output::warn(NO_RECORDS_WARNING);
         Ok(code)
@@ -237,6 +239,7 @@ impl BackupArguments {
             file.write_all(&lines.encode(&line)?).map_err(failed)
         };
         write(Some(Line::FIRST))?;
+
         let mut copy = |store: Store| -> Result<(), CommandError> {
             let mut partition = 0;
             let mut partitions = 1;
@@ -253,6 +256,7 @@ impl BackupArguments {
                     (partitions, next) = (page.partitions, page.next);
                     newest.add(page);
                 }
+
                 for chunk in newest.into_chunks(store, partition) {
                     write(Some(Line::Records(chunk)))?;
                 }
@@ -261,6 +265,7 @@ impl BackupArguments {
             Ok(())
         };
         Store::ALL.into_iter().try_for_each(&mut copy)?;
+
         let mut catalog: Box<Catalog> = client.post("/backup/catalog", &())?;
         // An older node does not have the share store. The catalog is fetched again after the copy,
         // because the store's offsets must not exceed the catalog's end offsets.
@@ -268,6 +273,7 @@ impl BackupArguments {
             copy(Store::Shares)?;
             catalog = client.post("/backup/catalog", &())?;
         }
+
         // An older node lacks these two stores as well. The records depend on no offsets, and may
         // therefore be newer than the catalog.
         for store in [Store::Delayed, Store::SetAside] {
@@ -275,6 +281,7 @@ impl BackupArguments {
                 copy(store)?;
             }
         }
+
         write(Some(Line::Catalog(catalog)))?;
         write(None)?;
         file.sync_all().map_err(failed)?;
@@ -375,6 +382,7 @@ impl RestoreArguments {
             output::warn(OFFSETS_WARNING);
             return Ok(code);
         };
+
         check_is_file(path, "--from")?;
         let mut summary = Summary::default();
         let mut catalog = None;
@@ -388,6 +396,7 @@ impl RestoreArguments {
             }
             Ok(())
         })?;
+
         let mut begin = Begin {
             catalog: catalog.ok_or_else(|| CommandError::file(path, "it has no catalog"))?,
             resume: self.resume,
@@ -402,12 +411,14 @@ impl RestoreArguments {
                 Ok(())
             })?;
         }
+
         let client = Client::for_secrets(&self.options)?.waiting(BEGIN_WAIT_MAX);
         let Restored { run, warnings } = client.post("/restore/catalog", &begin)?;
         for warning in &warnings {
             output::warn(warning);
         }
         warn_of_uncertain(&user_ids.uncertain());
+
         let write = |chunk| client.post::<()>("/restore/records", &WriteRecords { run, chunk });
         let written = read(path, |line| match line {
             Line::Records(chunk) => write(Some(user_ids.mark_removed(chunk))),
@@ -416,6 +427,7 @@ impl RestoreArguments {
         written.and_then(|()| write(None)).map_err(|error| {
             CommandError::rejected(format!("{error}; repeat the restore with --resume"))
         })?;
+
         output::warn(NO_RECORDS_WARNING);
         self.gap.explain();
         output::warn(OFFSETS_WARNING);

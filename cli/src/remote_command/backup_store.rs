@@ -158,6 +158,7 @@ pub(super) fn run_job(
     let client = Client::new(options)?;
     let mut status: JobStatus = client.post(path, body)?;
     let id = status.id;
+
     let mut progress = ProgressLines::new();
     while let Some(step) = &status.step {
         progress.show(|| match (status.total, status.bytes >> 20) {
@@ -173,12 +174,14 @@ pub(super) fn run_job(
             return Err(CommandError::rejected(reason));
         }
     }
+
     for warning in &status.warnings {
         output::warn(warning);
     }
     let Some(backup) = status.backup else {
         return Err(CommandError::rejected(status.error.unwrap_or_default()));
     };
+
     let done = FinishedJob {
         backup,
         transferred_bytes: status.bytes,
@@ -188,6 +191,7 @@ pub(super) fn run_job(
         let bytes = done.transferred_bytes;
         vec![format!("{verb} {backup} transferred_bytes={bytes}")]
     })?;
+
     let code = report_missing(&done.backup, code);
     if !done.backup.missing.is_empty() {
         output::warn(advice);
@@ -206,6 +210,7 @@ async fn inspect(
     };
     let (backups, damage) = archive.list(None, id).await?;
     let mut lines: Vec<Line> = damage.into_iter().map(|error| line(error, None)).collect();
+
     let mut progress = ProgressLines::new();
     for backup in backups {
         let id = backup.info.id;
@@ -218,6 +223,7 @@ async fn inspect(
         } else {
             Ok(())
         };
+
         // The cluster may have pruned the backup during the verification.
         if verified.is_err() && archive.list(None, Some(id)).await?.0.is_empty() {
             continue;
@@ -237,6 +243,7 @@ impl StoreAction {
             let text = "this command reads the store itself: give --from or --config, not --admin";
             return Err(CommandError::Usage(text.to_owned()));
         }
+
         let (Self::List(arguments) | Self::Verify(arguments)) = self;
         let verifies = matches!(self, Self::Verify(_));
         let mut set = arguments.set.clone();
@@ -251,12 +258,14 @@ impl StoreAction {
             env: process_env(),
             flags: arguments::settings(&set),
         };
+
         let mut loaded = settings::load(options.node_file().as_deref(), sources);
         // Configuration warnings are left for the node to report.
         loaded.warnings.clear();
         let Some(config) = settings::report(&loaded) else {
             return Ok(ExitCode::from(settings::INVALID));
         };
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
@@ -274,6 +283,7 @@ impl StoreAction {
                 None => "the store has no backups",
             }));
         }
+
         output::note_if_empty(options, &lines, "no backups");
         let mut code = output::show_lines(options, &lines, |line| match line {
             Line::Backup(backup) if verifies && !backup.missing.is_empty() => {
@@ -285,11 +295,13 @@ impl StoreAction {
                 escape::line(&format!("damage id={} {damage}", listing::number(*id)))
             }
         })?;
+
         for line in lines.iter().filter(|_| verifies) {
             if let Line::Backup(backup) = line {
                 code = report_missing(backup, code);
             }
         }
+
         Ok(
             if lines.iter().any(|line| matches!(line, Line::Damage { .. })) {
                 ExitCode::from(log_command::DAMAGED)

@@ -38,6 +38,7 @@ pub(super) async fn choose(first: &Server, alternatives: &[Server]) -> Server {
     if let Some(called) = CALLED.get() {
         return called.clone();
     }
+
     let mut chosen = None;
     for server in std::iter::once(first).chain(alternatives) {
         let mut request = Request::new(Bytes::new());
@@ -55,6 +56,7 @@ pub(super) async fn choose(first: &Server, alternatives: &[Server]) -> Server {
         };
         output::warn(&format!("{} is not ready: {fault}", address(server)));
     }
+
     CALLED
         .get_or_init(|| chosen.unwrap_or(first).clone())
         .clone()

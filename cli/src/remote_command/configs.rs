@@ -197,6 +197,7 @@ impl BrokerConfigArguments {
             let configs: Vec<Config> = client.query("/api/v1/cluster/configs", &query)?;
             return self.edit.show(options, configs);
         }
+
         let body = AlterBrokers {
             node: self.node,
             set: self.edit.values()?,
@@ -224,12 +225,14 @@ impl GroupConfigArguments {
                 "group {id} does not exist; its configs apply once it does"
             ));
         }
+
         let look_up = || client.look_up::<Vec<Config>>("/api/v1/groups/configs", &query);
         if self.edit.is_reading() {
             let mut configs = look_up()?;
             add_group_units(options, &mut configs);
             return self.edit.show(options, configs);
         }
+
         let body = AlterTopic {
             name: self.group.clone(),
             set: self.edit.values()?,
@@ -241,6 +244,7 @@ impl GroupConfigArguments {
             let known = names(&look_up().unwrap_or_default());
             hints::for_keys(error, self.edit.keys(), &known)
         })?;
+
         add_group_units(options, &mut altered.configs);
         show_altered(options, &altered)
     }

@@ -73,6 +73,7 @@ fn pause() -> bool {
     let mut unread = terminal
         .as_ref()
         .map_or(0, |terminal| ioctl_fionread(terminal).unwrap_or(0));
+
     let remedy = if terminal.is_some() {
         "Press Ctrl-C or enter n"
     } else if job::is_in_foreground() {
@@ -82,6 +83,7 @@ fn pause() -> bool {
     };
     let seconds = PAUSE.as_secs();
     eprintln!("Continuing in {seconds} s. {remedy} to cancel; --yes skips this pause.");
+
     let Some(terminal) = terminal else {
         thread::sleep(PAUSE);
         return true;
@@ -97,6 +99,7 @@ fn pause() -> bool {
             return false;
         }
     }
+
     true
 }
 

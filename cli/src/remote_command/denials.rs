@@ -35,6 +35,7 @@ fn lines(denials: &Denials) -> Vec<String> {
         .rejected_certificates
         .iter()
         .map(cert::list::rejected_line);
+
     denied
         .chain(logins)
         .chain(certificates)

@@ -91,6 +91,7 @@ pub(super) fn parse(file: &[u8], scheme: &Scheme) -> Result<Vec<EmqxUser>, Strin
     } else {
         csv_entries(text)?
     };
+
     let mut names = HashSet::new();
     let users = entries.into_iter().map(|(place, fields)| {
         let (user, is_superuser) =
@@ -135,6 +136,7 @@ fn csv_entries(text: &str) -> Result<Vec<Entry>, String> {
         .flexible(true)
         .trim(csv::Trim::All)
         .from_reader(text.as_bytes());
+
     let mut names = None::<csv::StringRecord>;
     let mut entries = Vec::new();
     for row in reader.records() {
@@ -146,6 +148,7 @@ fn csv_entries(text: &str) -> Result<Vec<Entry>, String> {
                 .skip(usize::try_from(position.byte()).unwrap_or(0));
             position.line() + rest.take_while(|byte| *byte == b'\n').count() as u64
         });
+
         if row.iter().all(str::is_empty) || (names.is_none() && row.get(0) == Some("sep=")) {
             continue;
         }
@@ -159,6 +162,7 @@ fn csv_entries(text: &str) -> Result<Vec<Entry>, String> {
             names = Some(row);
             continue;
         };
+
         if row.len() != names.len() {
             return Err(format!("line {number}: expected {} fields", names.len()));
         }
@@ -182,6 +186,7 @@ fn user_of(fields: &Map<String, Value>, scheme: &Scheme) -> Result<(ImportedUser
         let password = STANDARD.decode(text("password")?).unwrap_or_default();
         let split = password.split_at_checked(V4_SALT_BYTES);
         let (salt, hash) = split.ok_or("the password is not base64 of a salt and a hash")?;
+
         if !scheme
             .head
             .as_ref()
@@ -208,11 +213,13 @@ fn user_of(fields: &Map<String, Value>, scheme: &Scheme) -> Result<(ImportedUser
             scheme.stored(salt.as_bytes(), text("password_hash")?)?,
         )
     };
+
     let user = ImportedUser {
         name: name.to_owned(),
         hash,
     };
     user.check()?;
+
     let flag = fields.get("is_superuser");
     let is_true = |text: &str| text.eq_ignore_ascii_case("true") || text == "1";
     let is_superuser = flag

@@ -221,6 +221,7 @@ fn confirm_moves(client: &Client, reset: &ResetGroup) -> Result<(), CommandError
     if effects.is_empty() {
         return Ok(());
     }
+
     let id = escape::value(&reset.id);
     let effects = effects.join(" and ");
     confirm::ask(&format!(
@@ -241,6 +242,7 @@ fn announce_creation(client: &Client, reset: &ResetGroup, asks: bool) -> Result<
         Some(StatusCode::FORBIDDEN) => return Ok(()),
         _ => return Err(missing),
     }
+
     // A reset that fails creates nothing, so a dry run reports any error before the warning.
     try_reset(client, reset)?;
     let id = escape::value(&reset.id);
@@ -252,6 +254,7 @@ fn announce_creation(client: &Client, reset: &ResetGroup, asks: bool) -> Result<
     output::warn(&format!(
         "the reset {creates} group {id}, because {missing}"
     ));
+
     if asks {
         confirm::ask(&format!("This creates group {id}."))
     } else {

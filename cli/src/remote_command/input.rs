@@ -44,10 +44,12 @@ pub(super) fn password_prompt(user: &str) -> Result<Option<Vec<u8>>, CommandErro
     if let Some(password) = TYPED.get() {
         return Ok(Some(password.clone()));
     }
+
     let terminal = io::stderr().is_terminal().then(|| File::open(TERMINAL));
     let Some(Ok(terminal)) = terminal else {
         return Ok(None);
     };
+
     let prompt = format!("Password of {}: ", escape::value(user));
     let password = hidden_line(&terminal, &prompt);
     let password = password.map_err(|error| CommandError::file(Path::new(TERMINAL), error))?;
@@ -127,6 +129,7 @@ fn first_line(source: impl BufRead) -> io::Result<Vec<u8>> {
     // Reading twice the limit leaves room for the bytes that are stripped.
     let mut source = source.take(2 * PASSWORD_BYTES_MAX as u64);
     source.read_until(b'\n', &mut line)?;
+
     let password = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&line);
     let password = password.strip_suffix(b"\n").unwrap_or(password);
     let password = password.strip_suffix(b"\r").unwrap_or(password);

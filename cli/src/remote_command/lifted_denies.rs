@@ -17,6 +17,7 @@ pub(super) fn lifted_denies<'a>(name: &str, roles: &[String], acls: &'a [Rule]) 
     let remains = |lifted: &Rule| {
         denies_of("User:").any(|(user, rule)| (user == name || user == "*") && equals(rule, lifted))
     };
+
     denies_of("Role:")
         .filter(|(role, rule)| roles.iter().any(|own| own == role) && !remains(rule))
         .map(|(_, rule)| rule)

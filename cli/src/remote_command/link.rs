@@ -315,6 +315,7 @@ fn skip_loss(link: &LinkInfo, skip: &SkipLink) -> String {
         let record = record.unwrap_or("the record at which it is blocked, if there is one");
         return format!("Link {name} will never copy {record}.");
     };
+
     let mut held = link.status.set_aside_topics.iter();
     let messages = match held.find(|held| held.topic == *topic) {
         _ if !skip.all => "the first set-aside message".to_owned(),
@@ -331,6 +332,7 @@ fn details(link: &LinkInfo) -> Vec<String> {
     if let Some(address) = &status.address {
         lines.push(format!("address: {}", escape::line(address)));
     }
+
     let duration = |seconds: u64| {
         if output::has_tables() {
             units::readable_duration(Duration::from_secs(seconds))
@@ -352,6 +354,7 @@ fn details(link: &LinkInfo) -> Vec<String> {
             "lost sessions: {count}; messages that waited at the remote were lost with them"
         ));
     }
+
     if let Some(error) = &status.last_error {
         lines.push(format!("last error: {}", escape::line(error)));
     }
@@ -364,6 +367,7 @@ fn details(link: &LinkInfo) -> Vec<String> {
     for (reason, count) in &status.skipped {
         lines.push(format!("skipped {count}: {}", escape::line(reason)));
     }
+
     for (option, value) in object(&link.options).unwrap_or_default() {
         let values = value.as_array().cloned().unwrap_or_else(|| vec![value]);
         lines.extend(values.iter().map(|value| {
@@ -375,6 +379,7 @@ fn details(link: &LinkInfo) -> Vec<String> {
             )
         }));
     }
+
     lines
 }
 

@@ -148,6 +148,7 @@ impl PageArguments {
             .limit
             .map_or(PAGE_ITEMS_DEFAULT, |limit| limit as usize);
         let limit = if self.all { usize::MAX } else { limit };
+
         print(|out| {
             let mut write = |text: String| out.write_all(text.as_bytes());
             let mut cursor = self.cursor.clone();
@@ -157,6 +158,7 @@ impl PageArguments {
             // bounded size.
             let mut rows = Vec::new();
             let has_tables = output::has_tables();
+
             loop {
                 let wanted = (limit - count).min(PAGE_ITEMS_MAX);
                 let page = fetch((Some(wanted.to_string()), cursor))?;
@@ -171,6 +173,7 @@ impl PageArguments {
                     }
                     count += 1;
                 }
+
                 cursor = page.next;
                 let is_done = cursor.is_none() || count >= limit;
                 if is_done || !has_tables || rows.len() >= PAGE_ITEMS_MAX {
@@ -182,6 +185,7 @@ impl PageArguments {
                     break;
                 }
             }
+
             if options.json {
                 let start = if count == 0 { "{\"items\": [" } else { "\n" };
                 let next = json(&cursor)?;
@@ -189,6 +193,7 @@ impl PageArguments {
                 let end = format!("{start}], \"next\": {next}, \"unreachable\": {unreachable}}}\n");
                 return write(end).map_err(CommandError::Output);
             }
+
             out.flush().map_err(CommandError::Output)?;
             if let Some(cursor) = cursor {
                 let cursor = escape::line(&cursor);

@@ -211,10 +211,12 @@ impl ConnectionOptions {
         if self.profile.is_none() && self.config.is_none() && self.admin.is_empty() {
             return Err(usage("a profile needs --admin or --config"));
         }
+
         let options = self.completed()?;
         let config = options.config.as_deref().map(load_config).transpose()?;
         let addresses = options.addresses(config.as_ref())?;
         let addresses: Vec<_> = addresses.iter().map(AdminAddress::text).collect();
+
         let profile = Profile {
             // The address is always stored, so that the environment of a later command cannot
             // redirect the login.
@@ -236,6 +238,7 @@ impl ConnectionOptions {
                 .map(absolute_regular_file)
                 .transpose()?,
         };
+
         // A profile must name the password's file, so nobody is asked.
         options.read_target(|_| Ok(None))?;
         Ok(profile)
@@ -297,11 +300,13 @@ impl ConnectionOptions {
         if others.iter().any(|other| other.has_tls != address.has_tls) {
             return Err(usage("give all addresses of --admin the same scheme"));
         }
+
         let trust = self.trust(&address, config.as_ref())?;
         if !others.is_empty() && matches!(trust, Some(Trust::Pinned(_))) {
             let text = "several addresses need --ca: --config trusts only one node's certificate";
             return Err(usage(text));
         }
+
         let tls = trust.map(Trust::config).transpose();
         let tls = tls.map_err(|error| match &self.ca {
             Some(file) => CommandError::file(file, error),
@@ -368,6 +373,7 @@ impl ConnectionOptions {
         let bootstrap = security.filter(|security| Some(&security.bootstrap_user) == name);
         let bootstrap_file =
             bootstrap.and_then(|security| security.bootstrap_password_file.as_ref());
+
         match (name, self.login_password_file.as_ref().or(bootstrap_file)) {
             (None, None) => Ok(None),
             (Some(name), _) if name.contains(':') => Err(usage(
@@ -394,12 +400,14 @@ impl AdminAddress {
             Some(("http", rest)) => (Some(false), rest),
             _ => (None, text),
         };
+
         let lacks_port = text.ends_with(']') || !(text.is_empty() || text.contains(':'));
         let text = if lacks_port {
             format!("{text}:{PORT_DEFAULT}")
         } else {
             text.to_owned()
         };
+
         let socket = resolve_address(&text)?;
         let mut address = Self::of(socket);
         address.has_tls = has_tls;

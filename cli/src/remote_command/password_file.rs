@@ -48,6 +48,7 @@ pub(super) fn create(path: &Path, users: &[PlannedUser]) -> Result<(), CommandEr
         };
         CommandError::file(path, format!("{reason}; nothing was imported"))
     };
+
     let file = File::options()
         .write(true)
         .create_new(true)
@@ -58,6 +59,7 @@ pub(super) fn create(path: &Path, users: &[PlannedUser]) -> Result<(), CommandEr
         let _ = fs::remove_file(path);
         return Err(failed(error));
     }
+
     let path = escape::line(&path.to_string_lossy());
     eprintln!("mainstem: saved the generated passwords in {path}");
     Ok(())

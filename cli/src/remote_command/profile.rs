@@ -202,6 +202,7 @@ impl Action for ProfileAction {
             let text = "only `profile add` takes connection options";
             return Err(CommandError::Usage(text.to_owned()));
         }
+
         let (name, done) = match self {
             Self::List => {
                 if all.profiles.is_empty() {
@@ -234,14 +235,17 @@ impl Action for ProfileAction {
                 (Some(name), format!("removed profile {name}"))
             }
         };
+
         let text = serde_json::to_string_pretty(&all)? + "\n";
         replace(&file, text.as_bytes()).map_err(|error| CommandError::file(&file, error))?;
+
         if let Some(name) = name.filter(|_| is_adding && all.default.is_none()) {
             eprintln!("mainstem: give --profile {name}, or run `mainstem profile use {name}`");
         }
         if matches!(self, Self::Use { .. }) {
             warn_if_overridden(&VARIABLES);
         }
+
         let result = json!({ "name": name, "default": all.default });
         output::show(options, &result, |_| vec![escape::line(&done)])
     }

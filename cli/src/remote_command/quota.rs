@@ -106,6 +106,7 @@ impl Action for QuotaAction {
         if let Self::Set { entity, .. } = self {
             (entity.user.as_deref()).map_or(Ok(()), spelling::check_quota_user)?;
         }
+
         let client = Client::new(options)?;
         let changed: EntityQuotas = match self {
             Self::Set { entity, quotas } => {
@@ -124,6 +125,7 @@ impl Action for QuotaAction {
                 return output::show(options, &all, |all| all.iter().map(line).collect());
             }
         };
+
         output::show(options, &changed, |changed| {
             if changed.quotas.is_empty() {
                 vec![format!("{} has no quotas", line(changed))]

@@ -205,10 +205,12 @@ fn shares(columns: &[Column], width: usize) -> Vec<usize> {
         if room < needed && !shares.is_empty() {
             break;
         }
+
         let share = wanted.min(room);
         shares.push(share);
         left = room - share;
     }
+
     for (share, column) in shares.iter_mut().zip(columns) {
         let extra = left.min(column.width - *share);
         *share += extra;

@@ -148,6 +148,7 @@ fn warn_of_other_logins(client: &Client, name: &str) -> Result<(), CommandError>
     let Some(user) = page.users.iter().find(|user| user.name == name) else {
         return Ok(());
     };
+
     let roles = user.roles.iter().map(|role| format!("Role:{role}"));
     let mut acls = Vec::new();
     for principal in roles.chain([format!("User:{name}"), "User:*".to_owned()]) {
@@ -157,12 +158,14 @@ fn warn_of_other_logins(client: &Client, name: &str) -> Result<(), CommandError>
         acls.extend(client.query::<Vec<Rule>>("/acls", &query)?);
     }
     let lifted = lifted_denies(name, &user.roles, &acls);
+
     let kinds = match page.other_logins {
         Some(kinds) if !kinds.is_empty() => kinds.join(" or "),
         Some(_) if lifted.is_empty() && !user.credentials.is_empty() => return Ok(()),
         // Another node, such as a gateway, may accept logins that this one does not.
         _ => "certificate or token".to_owned(),
     };
+
     let name = escape::value(name);
     output::warn(&format!(
         "a {kinds} can still log {name} in after the removal; `mainstem user retire` keeps it out"
@@ -187,6 +190,7 @@ fn announce_removal(
     if body.keep_retained && !asks {
         return Ok(());
     }
+
     let count = match count_withheld(client, body) {
         Err(error) if asks && error.status() == Some(StatusCode::NOT_FOUND) => return Err(error),
         // A failure must not stop a revocation, and an older node does not support dry runs.
@@ -198,6 +202,7 @@ fn announce_removal(
             "this would withhold {messages}; --keep-retained keeps them"
         ));
     }
+
     if asks {
         confirm::ask(&format!(
             "This removes user {} with its password and roles, and ends its MQTT sessions with \
@@ -219,6 +224,7 @@ fn remove(
     if !body.dry_run {
         announce_removal(&client, body, confirmation)?;
     }
+
     let client = client.waiting(RESPONSE_WAIT_MAX);
     let removed: UserRemoved = client.post("/users/remove", body)?;
     if !is_checked {
@@ -227,6 +233,7 @@ fn remove(
     if removed.retained_withheld.is_none() {
         output::warn("its retained messages are withheld, and could not be counted");
     }
+
     let [remove, keep, withhold] = if body.dry_run {
         ["would remove", "would keep", "would withhold"]
     } else {
@@ -308,6 +315,7 @@ fn import_emqx(
         &Vec::from_iter(users),
         |index, text| CommandError::file(path, format!("{}: {text}", found[index].place)),
     )?;
+
     for super_user in found.iter().filter(|entry| entry.is_superuser) {
         output::warn(&format!(
             "{} is a super user in EMQX, and has no rights here until an ACL gives them",
@@ -329,10 +337,12 @@ fn import(
     if users.is_empty() {
         output::warn(&format!("{}: the file has no users", path.display()));
     }
+
     // The node has additional checks, so all users are validated before any user is written.
     for batch in users.chunks(IMPORT_BATCH_USERS) {
         send(client, batch, true).map_err(|error| with_line(error, batch, &bad_line))?;
     }
+
     let mut total = UsersImported::default();
     for batch in users.chunks(IMPORT_BATCH_USERS) {
         let sent = send(client, batch, false).map_err(|error| CommandError::Interrupted {
@@ -343,6 +353,7 @@ fn import(
         total.imported += sent.imported;
         total.replaced += sent.replaced;
     }
+
     output::show(options, &total, |total| {
         let mut summary = format!("imported {}", output::counted(total.imported, "user"));
         if total.replaced > 0 {

@@ -50,6 +50,7 @@ impl RetireArguments {
                 "This bans {name} for good, and clears {cleared}. Its records stay."
             ))?;
         }
+
         let retired = self.call(&client, self.dry_run)?;
         let [ban, clear] = if self.dry_run {
             ["would ban", "would clear"]
@@ -62,6 +63,7 @@ impl RetireArguments {
                 format!("{clear} {}", cleared(retired)),
             ]
         })?;
+
         match (retired.unreachable.is_empty(), self.dry_run) {
             (true, _) => Ok(code),
             (false, true) => Err(CommandError::rejected("the counts may be too low")),

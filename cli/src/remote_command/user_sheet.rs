@@ -98,6 +98,7 @@ fn apply(client: &Client, users: &[PlannedUser]) -> Result<Provisioned, CommandE
                 "{error}; at least {done} of {all} users were imported; {advice}"
             ))
         })?;
+
         for name in &stored.conflicts {
             output::warn(&format!(
                 "someone else has changed the user {}, so its row and any password generated for \
@@ -111,6 +112,7 @@ fn apply(client: &Client, users: &[PlannedUser]) -> Result<Provisioned, CommandE
                 escape::quoted(name)
             ));
         }
+
         total.new_passwords.extend(stored.new_passwords);
         done += batch.len() - stored.conflicts.len();
         total.added += stored.added;
@@ -138,6 +140,7 @@ impl SheetArguments {
         self.roles
             .iter()
             .try_for_each(|role| spelling::check_role(role))?;
+
         let client = Client::for_secrets(options)?;
         let ImportPlan {
             mut users,
@@ -147,6 +150,7 @@ impl SheetArguments {
         if self.dry_run {
             return show_plan(options, &users);
         }
+
         if !warnings.is_empty() && self.confirmation.is_needed() {
             confirm::ask("This imports the file despite the warnings above.")?;
         }
@@ -162,6 +166,7 @@ impl SheetArguments {
                 ));
             }
         }
+
         let total = apply(&client, &users)?;
         let summary = format!(
             "added {}, changed {}, and left {} unchanged",
@@ -174,6 +179,7 @@ impl SheetArguments {
         } else {
             output::show(options, &total, |_| vec![summary])?;
         }
+
         if total.conflicts.is_empty() {
             return Ok(ExitCode::SUCCESS);
         }
@@ -196,6 +202,7 @@ impl SheetArguments {
             }
             plan => plan?,
         };
+
         if !plan.bad_rows.is_empty() {
             let lines = plan.bad_rows.into_iter().map(|row| LineNote {
                 line: row.line,

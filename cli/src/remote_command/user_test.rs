@@ -58,6 +58,7 @@ impl TestArguments {
             kafka: self.kafka,
         };
         let tested: UserTested = client.post("/users/test", &body)?;
+
         let (verdict, code) = match tested.result {
             TestResult::Allowed => ("allowed", ExitCode::SUCCESS),
             TestResult::Denied => ("denied", ExitCode::from(DENIED)),

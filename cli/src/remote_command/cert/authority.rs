@@ -56,6 +56,7 @@ impl Authority {
         };
         let text = input::read(&path, BYTES_MAX)?;
         let key = KeyPair::from_pem(&String::from_utf8_lossy(&text)).map_err(|_| foreign())?;
+
         for certificate in certificates(config_file)? {
             let parsed = parse(&certificate)?;
             let mut names = parsed.subject().iter_common_name();
@@ -69,6 +70,7 @@ impl Authority {
                 });
             }
         }
+
         Err(foreign())
     }
 

@@ -124,6 +124,7 @@ impl IssueArguments {
                 "the file exists: name a new one",
             ));
         }
+
         let authority = Authority::load(&options.node_config()?.0, WITHOUT_CA)?;
         // The validity starts a day early.
         let mut parameters = end_entity(&Env::real(), &self.name, Vec::new(), self.days + 1)?;
@@ -138,6 +139,7 @@ impl IssueArguments {
                 (authority.sign(parameters, &key)?, key.serialize_pem())
             }
         };
+
         let client = Client::new(options)?;
         let warnings = check(&client, &self.name, &der)?;
         revoke::record(&client, &der)?;
@@ -146,6 +148,7 @@ impl IssueArguments {
             files::PRIVATE,
             &(files::pem(&der) + &private_key),
         )?;
+
         for warning in &warnings {
             output::warn(warning);
         }

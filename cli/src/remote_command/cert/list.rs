@@ -100,6 +100,7 @@ fn lines(found: &Certificates) -> Vec<String> {
         .map(|client| (&client.item, "client", client.node));
     let mut all: Vec<_> = nodes.chain(clients).collect();
     all.sort();
+
     let lines = all.into_iter().map(|(summary, kind, node)| {
         let days_left = summary
             .not_after_ms

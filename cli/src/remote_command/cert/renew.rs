@@ -157,6 +157,7 @@ fn renew_cluster(options: &ConnectionOptions, out: &Path) -> Result<Vec<Written>
         .iter()
         .filter_map(|served| served.item.der.as_ref())
         .collect();
+
     let mut text = String::new();
     let mut written = Vec::new();
     for der in served {
@@ -166,15 +167,18 @@ fn renew_cluster(options: &ConnectionOptions, out: &Path) -> Result<Vec<Written>
             output::warn(&format!("{}: {OTHER_CA}", old.subject()));
             continue;
         }
+
         let new = renewed(&authority, &old)?;
         text += &files::pem(&new);
         written.push(Written::new(&new, out)?);
     }
+
     if written.is_empty() {
         return Err(CommandError::rejected(
             "no node has a certificate from this CA",
         ));
     }
+
     files::create(out, files::PUBLIC, &text)?;
     Ok(written)
 }
@@ -214,6 +218,7 @@ fn renew_node(
         let text = "without --out, renew changes this machine's files and calls no node: give only --config";
         return Err(CommandError::Usage(text.to_owned()));
     }
+
     let (config_file, config) = options.node_config()?;
     let mut keystores = BTreeSet::new();
     let listeners = config.mqtt_listeners();
@@ -228,6 +233,7 @@ fn renew_node(
                 .map(|path| (path, tls.keystore_password.text())),
         );
     }
+
     let mut written = Vec::new();
     for (path, password) in keystores {
         let der = input::own_certificate(path, password)?;
@@ -244,12 +250,14 @@ fn renew_node(
             output::warn(&format!("{}: {OTHER_CA}", path.display()));
             continue;
         };
+
         let text = files::with_certificate(&input::read(path, files::BYTES_MAX)?, &der, &new);
         let text =
             text.ok_or_else(|| CommandError::file(path, "only a keystore in PEM can be renewed"))?;
         files::replace(path, &text)?;
         written.push(Written::new(&new, path)?);
     }
+
     if written.is_empty() {
         let reason = "nothing was renewed, because no ssl.keystore.location has a certificate from the CA in ca.pem";
         return Err(CommandError::file(&config_file, reason));

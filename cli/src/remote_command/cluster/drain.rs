@@ -90,10 +90,12 @@ fn wait(client: &Client, mut status: DrainStatus) -> Result<DrainStatus, Command
             let offline = output::list(&offline);
             format!("draining node {node}: {progress} offline_brokers={offline}")
         });
+
         std::thread::sleep(POLL_PAUSE);
         let node = node.to_string();
         status = client.query("/cluster/drain/status", &NodeQuery { node })?;
     }
+
     match status.state {
         DrainState::Active => Err(CommandError::rejected(format!(
             "the drain of node {node} was cancelled by another operator"
@@ -125,6 +127,7 @@ impl RemoveArguments {
             validate_only: true,
         };
         let status: DrainStatus = client.post("/cluster/remove", &remove)?;
+
         if self.confirmation.is_needed() {
             let records = if self.force && status.fenced {
                 " Records whose last copy is on that node are lost."
@@ -136,6 +139,7 @@ impl RemoveArguments {
                 "This takes node {node} out of the cluster for good.{records}"
             ))?;
         }
+
         if status.broker && !status.fenced {
             wait(&client, start(&client, self.node)?)?;
         }

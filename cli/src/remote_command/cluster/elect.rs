@@ -32,12 +32,14 @@ impl ElectArguments {
                           that only they hold; add --yes to accept that";
             return Err(CommandError::Usage(reason.to_owned()));
         }
+
         let body = Elect {
             topic: self.topic.clone(),
             partition: self.partition,
             unclean: self.unclean,
         };
         let done: Elected = Client::new(options)?.post("/api/v1/cluster/elect", &body)?;
+
         for failure in &done.failures {
             output::warn(failure);
         }

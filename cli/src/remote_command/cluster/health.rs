@@ -46,6 +46,7 @@ impl HealthArguments {
         if self.nodes {
             keep_faults_of_nodes(&mut health);
         }
+
         let (verdict, code) = match health.verdict {
             Verdict::Healthy => ("healthy", 0),
             Verdict::Degraded => ("degraded", 3),

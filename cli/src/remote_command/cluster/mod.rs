@@ -119,6 +119,7 @@ fn shown(answer: &Value) -> String {
         }
         other => other.to_string(),
     };
+
     // Writing to a string cannot fail.
     match answer {
         Value::Array(items) => {

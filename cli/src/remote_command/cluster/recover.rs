@@ -74,6 +74,7 @@ impl Report {
                 to,
             })
         });
+
         Self {
             node: recovery.node().0,
             last_term,
@@ -100,6 +101,7 @@ impl Report {
              survivor had not synced if it lost power"
                 .to_owned(),
         ];
+
         lines.extend(self.losses.iter().map(|loss| {
             let to = loss
                 .to
@@ -108,6 +110,7 @@ impl Report {
             let from = loss.from;
             format!("may be lost: partition {partition}, offsets {from} to {to}")
         }));
+
         lines.push(format!(
             "all {} partitions continue behind a gap in their offsets",
             self.partitions
@@ -139,10 +142,12 @@ impl RecoverArguments {
             DataDirError::InUse { .. } => CommandError::rejected(format!("{error}; stop it first")),
             error => CommandError::rejected(error),
         })?;
+
         let recovery = Recovery::open(env, &self.data_dir).await;
         let recovery = recovery.map_err(CommandError::rejected)?;
         let others: Vec<BrokerId> = self.survivors.iter().copied().map(BrokerId).collect();
         let plan = recovery.plan(&others).map_err(CommandError::rejected)?;
+
         for (node, address) in &plan.lost {
             if let Ok(true) = env.timeout(PROBE_MAX, accepts(env, address)).await {
                 return Err(CommandError::rejected(format!(
@@ -151,12 +156,14 @@ impl RecoverArguments {
                 )));
             }
         }
+
         let report = Report::of(&recovery, &plan);
         output::show_or_fail(options, &report, Report::lines)?;
         if !self.yes {
             eprintln!("mainstem: nothing was changed; repeat with --yes to recover");
             return Ok(ExitCode::from(NOT_CONFIRMED));
         }
+
         recovery.apply(plan).await.map_err(CommandError::rejected)?;
         eprintln!(
             "mainstem: recovered; start the survivors, and new nodes with empty data directories: \

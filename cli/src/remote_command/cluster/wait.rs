@@ -57,6 +57,7 @@ fn warn_of_only_replicas(client: &Client, node: i32) -> Result<(), CommandError>
     let deadline = env.now() + RESPONSE_WAIT_MAX;
     let query = json!({ "internal": "true" });
     let topics: Vec<Topic> = listing::all(client, "/api/v1/topics", &query, &mut Vec::new())?;
+
     let mut names = Vec::new();
     let mut is_partial = false;
     for topic in topics.iter().filter(|topic| topic.replication_factor == 1) {
@@ -64,6 +65,7 @@ fn warn_of_only_replicas(client: &Client, node: i32) -> Result<(), CommandError>
             is_partial = true;
             break;
         }
+
         let path = "/api/v1/topics/partitions";
         let query = json!({ "name": topic.name });
         let Ok(all) = listing::all::<Partition>(client, path, &query, &mut Vec::new()) else {
@@ -73,6 +75,7 @@ fn warn_of_only_replicas(client: &Client, node: i32) -> Result<(), CommandError>
         let here = all.iter().filter(|partition| partition.replicas == [node]);
         names.extend(here.map(|partition| format!("{}-{}", topic.name, partition.partition)));
     }
+
     if is_partial || names.len() > NAMED_MAX {
         names.truncate(NAMED_MAX);
         names.push("possibly others".to_owned());
@@ -153,6 +156,7 @@ impl WaitArguments {
         let mut answered = env.now();
         let deadline = answered + Duration::from_secs(self.timeout.into());
         let mut shown = String::new();
+
         loop {
             let answer = client.get::<ClusterStatus>("/cluster/status");
             let now = env.now();
@@ -170,6 +174,7 @@ impl WaitArguments {
                         warn_of_only_replicas(&client, node).ok();
                         return Ok(node);
                     }
+
                     if now >= deadline {
                         let reason = format!("node {node} should not stop yet: {obstacles}");
                         return Err(CommandError::rejected(reason));
@@ -183,6 +188,7 @@ impl WaitArguments {
                 // A new client reads the node's certificate again.
                 Err(_) => client = connect()?,
             }
+
             std::thread::sleep(POLL_PAUSE.min(deadline.saturating_sub(now)));
         }
     }

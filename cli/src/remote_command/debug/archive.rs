@@ -32,6 +32,7 @@ impl<W: Write> Archive<W> {
                 "{name} does not fit in a tar header"
             )));
         }
+
         let size = content.len();
         let time = self.time_s;
         let size = format!("{size:011o}");
@@ -52,12 +53,14 @@ impl<W: Write> Archive<W> {
             (257, "ustar"),
             (263, "00"),
         ];
+
         let mut header = [0_u8; BLOCK_BYTES];
         for (at, text) in fields {
             header[at..at + text.len()].copy_from_slice(text.as_bytes());
         }
         let sum: u32 = header.iter().copied().map(u32::from).sum();
         header[CHECKSUM_AT..CHECKSUM_AT + 7].copy_from_slice(format!("{sum:06o}\0").as_bytes());
+
         self.out.write_all(&header)?;
         self.out.write_all(content)?;
         let padding = content.len().next_multiple_of(BLOCK_BYTES) - content.len();

@@ -79,6 +79,7 @@ impl Action for DebugAction {
     fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let Self::Bundle { file, acls } = self;
         let client = Client::new(options)?;
+
         let created_ms = u64::try_from(Env::real().wall_ms()).unwrap_or(0);
         let default = || PathBuf::from(format!("{ROOT}-{}.tar.gz", created_ms / 1000));
         let path = file.clone().unwrap_or_else(default);
@@ -90,12 +91,14 @@ impl Action for DebugAction {
             // error is reported.
             let _ = fs::remove_file(&path);
         })?;
+
         for Unreachable { node, error } in &manifest.unreachable {
             output::warn(&format!("files of node {node} are missing: {error}"));
         }
         for name in &manifest.truncated {
             output::warn(&format!("{name} is too large, and lacks its last lines"));
         }
+
         let file = path.display().to_string();
         output::show(options, &Summary { file, manifest }, |summary| {
             vec![format!(
@@ -122,6 +125,7 @@ fn write(
         .iter()
         .map(|entry| entry.node)
         .filter(|id| *id != node_id);
+
     let mut archive = Archive::new(out, created_ms / 1000);
     let mut manifest = Manifest {
         command_version: env!("CARGO_PKG_VERSION"),
@@ -131,12 +135,14 @@ fn write(
         unreachable: Vec::new(),
         truncated: Vec::new(),
     };
+
     if has_acls {
         let acls: serde_json::Value = client.get("/acls")?;
         let text = escape::json(&serde_json::to_string_pretty(&acls)?) + "\n";
         let added = archive.add(&format!("{ROOT}/acls.json"), text.as_bytes());
         added.map_err(failed)?;
     }
+
     'nodes: for node in std::iter::once(node_id).chain(others) {
         for (file, name) in File::ALL {
             let read = client.post::<Content>("/api/v1/debug/file", &ReadFile { node, file });
@@ -153,6 +159,7 @@ fn write(
                     continue 'nodes;
                 }
             };
+
             let name = format!("node-{node}/{name}");
             let added = archive.add(&format!("{ROOT}/{name}"), content.text.as_bytes());
             added.map_err(failed)?;
@@ -162,6 +169,7 @@ fn write(
         }
         manifest.nodes.push(node);
     }
+
     manifest.nodes.sort_unstable();
     let text = escape::json(&serde_json::to_string_pretty(&manifest)?) + "\n";
     let added = archive.add(&format!("{ROOT}/manifest.json"), text.as_bytes());

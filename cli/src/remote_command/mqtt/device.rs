@@ -27,6 +27,7 @@ pub(super) fn show(client_id: &str, options: &ConnectionOptions) -> Result<ExitC
         }
         described => described,
     };
+
     // A device whose certificate is rejected never gets to name its client id.
     let is_absent = match &described {
         Ok(described) => described.device.counters.is_none(),
@@ -35,9 +36,11 @@ pub(super) fn show(client_id: &str, options: &ConnectionOptions) -> Result<ExitC
     if is_absent {
         cert::list::warn_of_rejection(&client, client_id);
     }
+
     let described = described?;
     listing::warn_of(described.device.unreachable.clone(), &mut Vec::new());
     let verdict = described.diagnosis.verdict.as_ref();
+
     // Scripts test for a device by the exit code, which a stranger's failed login must not change.
     let is_unknown =
         described.device.session.is_none() && described.device.last_disconnect.is_none();
@@ -48,6 +51,7 @@ pub(super) fn show(client_id: &str, options: &ConnectionOptions) -> Result<ExitC
             "no session or recent connection has this client id",
         ));
     }
+
     if output::has_tables() || options.json {
         return output::show(options, &described, |described| {
             let lead = verdict.map(|verdict| vec![escape::line(&verdict.text), String::new()]);
@@ -59,6 +63,7 @@ pub(super) fn show(client_id: &str, options: &ConnectionOptions) -> Result<ExitC
             .concat()
         });
     }
+
     // Scripts depend on the lines that a pipe gets, so the verdict goes to standard error.
     if let Some(verdict) = verdict.filter(|verdict| DeviceState::TROUBLES.contains(&verdict.state))
     {
@@ -161,6 +166,7 @@ fn lines(described: &Described) -> Vec<String> {
             counters(disconnect.counters),
         )
     }));
+
     lines.extend(device.backlog.iter().flat_map(backlog_lines));
     lines.extend(super::shared::device_lines(&device.shared));
     lines.extend(described.rights.iter().flat_map(rights_lines));

@@ -76,6 +76,7 @@ fn recipients_line(recipients: &Recipients) -> String {
 impl PublishArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let client = Client::new(options)?;
+
         let of_argument = |argument: &OsString| Binary::of(argument.as_encoded_bytes());
         let payload = match &self.payload.message {
             Some(text) => of_argument(text),
@@ -91,6 +92,7 @@ impl PublishArguments {
             }
             Binary::Base64(text) => NewPayload::Base64(text),
         };
+
         let message = NewMessage {
             topic: self.topic.clone(),
             payload,
@@ -105,6 +107,7 @@ impl PublishArguments {
                 user_properties: self.user_property.clone(),
             },
         };
+
         let report: PublishReport = client.post("/mqtt/publish?recipients=true", &message)?;
         let code = output::show(
             options,
@@ -123,6 +126,7 @@ impl PublishArguments {
                 lines
             },
         )?;
+
         if let Some(warning) = &report.published.warning {
             output::warn(warning);
         }

@@ -90,6 +90,7 @@ fn message_lines(message: &Message) -> Vec<String> {
     let properties = &message.properties;
     let pair =
         |name: &str, value: &dyn ToString| format!("{name}={}", escape::value(&value.to_string()));
+
     let mut lines = vec![pair("topic", &message.topic), pair("qos", &message.qos)];
     let optional = [
         properties
@@ -112,6 +113,7 @@ fn message_lines(message: &Message) -> Vec<String> {
             .map(|data| binary("correlation_data", data)),
     ];
     lines.extend(optional.into_iter().flatten());
+
     let user = properties.user_properties.iter();
     lines.extend(user.map(|(name, value)| pair("user_property", &format!("{name}:{value}"))));
     lines.push(binary("payload", &message.payload));
@@ -123,12 +125,14 @@ fn show(topic: &str, is_raw: bool, options: &ConnectionOptions) -> Result<ExitCo
         let text = "--raw writes to a file or a pipe, and not as JSON";
         return Err(CommandError::Usage(text.to_owned()));
     }
+
     let topic = topic.to_owned();
     let client = Client::new(options)?;
     let message: Message = client.look_up("/mqtt/retained/show", &OfTopic { topic })?;
     if !is_raw {
         return output::show(options, &message, message_lines);
     }
+
     let payload = message.payload.into_bytes();
     let payload = payload.ok_or_else(|| client.unexpected("invalid base64"))?;
     listing::print(|out| out.write_all(&payload).map_err(CommandError::Output))
@@ -159,6 +163,7 @@ fn delete(
         topic: topic.to_owned(),
     };
     let topic = escape::value(topic);
+
     if confirmation.is_needed() {
         let message = confirm::figures(client.look_up::<Message>("/mqtt/retained/show", &body))?;
         let payload = message.and_then(|message| message.payload.into_bytes());
@@ -168,6 +173,7 @@ fn delete(
             "This deletes the retained message of {topic}{size}."
         ))?;
     }
+
     let deleted: OfTopic = client.post("/mqtt/retained/delete", &body)?;
     output::show(options, &deleted, |deleted| {
         let topic = escape::value(&deleted.topic);

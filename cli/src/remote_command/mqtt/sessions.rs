@@ -297,6 +297,7 @@ impl SessionSelection {
             let fetch = |position| client.look_up("/mqtt/sessions", &self.clients.query(position));
             return self.clients.page.list(options, fetch, session_line);
         }
+
         if self.address.is_some() {
             eprintln!(
                 "mainstem: --address omits offline devices that are anonymous or have no session, \
@@ -308,6 +309,7 @@ impl SessionSelection {
                 "mainstem: shared subscriptions are not counted; see `mainstem mqtt subscriptions --shared`"
             );
         }
+
         let fetch = |position| self.fetch(&client, position);
         let line = if output::has_tables() {
             device_row
@@ -331,15 +333,18 @@ impl SessionSelection {
             limit: sessions.limit.clone(),
             cursor: sessions.cursor.clone(),
         };
+
         if let Some(address) = &self.address {
             let mut query = serde_json::to_value(&devices)?;
             query["address"] = address.as_str().into();
             return client.look_up("/api/v1/mqtt/devices", &query);
         }
+
         let error = match client.look_up("/api/v1/mqtt/devices", &devices) {
             Ok(page) => return Ok(page),
             Err(error) => error,
         };
+
         let lacks_route = error.status() == Some(StatusCode::NOT_FOUND);
         // A node without `/api/v1` is reported as unreachable.
         let may_be_older = lacks_route || matches!(error, CommandError::Unreachable { .. });

@@ -54,6 +54,7 @@ fn line(event: &Event) -> String {
     let pair = |(name, value): &(String, String)| {
         format!("{}={}", escape::line(name), escape::value(value))
     };
+
     let at = time(Some(event.time_ms));
     let node = event.node;
     let address = event.address;
@@ -83,6 +84,7 @@ fn follow(
         id: trace.id,
         cursor: None,
     };
+
     loop {
         let TracePage { page, dropped } = client.look_up("/mqtt/traces/events", &query)?;
         warn_of(page.unreachable, &mut unreachable);
@@ -90,6 +92,7 @@ fn follow(
             let events = output::counted(dropped as usize, "event");
             output::warn(&format!("dropped {events}: the buffer was full"));
         }
+
         for event in &page.items {
             let text = if is_json {
                 listing::json(event)?
@@ -99,6 +102,7 @@ fn follow(
             writeln!(out, "{text}").map_err(CommandError::Output)?;
         }
         out.flush().map_err(CommandError::Output)?;
+
         query.cursor = page.next;
         if query.cursor.is_none() {
             return Ok(());

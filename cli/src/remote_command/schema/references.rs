@@ -46,17 +46,20 @@ impl Directory<'_> {
         let mut open = vec![list(self.path)?];
         let mut entries = 0;
         let mut bytes = 0;
+
         while let Some(directory) = open.last_mut() {
             let Some(Ok(entry)) = directory.next() else {
                 open.pop();
                 continue;
             };
+
             entries += 1;
             if entries > ENTRIES_MAX || bytes > SEARCHED_BYTES_MAX {
                 let reason =
                     "over 100,000 files or 256 MiB to search: --include a smaller directory";
                 return Err(CommandError::file(self.path, reason));
             }
+
             let path = entry.path();
             if entry.file_name().as_encoded_bytes().starts_with(b".") {
                 continue;
@@ -76,6 +79,7 @@ impl Directory<'_> {
                 }
             }
         }
+
         Ok(definitions)
     }
 
@@ -124,11 +128,13 @@ fn find(
         }
     }
     let Some(path) = found else { return Ok(None) };
+
     let [name, _] = &missing.names;
     if format == Format::Avro {
         // The name becomes a registry's subject, which the types of other namespaces must not share.
         return read(&path, format!("{name}.avsc")).map(|file| Some((path, file)));
     }
+
     let file = read(&path, name.clone())?;
     if !missing.leads_to_schema(&file) {
         let reason = "a $ref names this file, but it is not valid JSON, or not a JSON schema";

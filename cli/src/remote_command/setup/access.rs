@@ -128,6 +128,7 @@ impl<'a> Planner<'a> {
             let role = acl.principal.strip_prefix("Role:");
             role.is_some_and(|role| changed.contains(role))
         };
+
         let found = file.acls.keys().chain(&cluster.acls).find(interrupts);
         found.map_or(Ok(()), |acl| {
             Err(CommandError::rejected(format!(
@@ -154,6 +155,7 @@ impl<'a> Planner<'a> {
                 );
                 self.plan.warnings.push(file.at(*line, text));
             }
+
             if stored.is_some_and(|user| user.roles == item.roles) {
                 continue;
             }
@@ -162,6 +164,7 @@ impl<'a> Planner<'a> {
                     format!("{name} is the bootstrap user, which only the configuration changes");
                 return Err(self.reject(*line, text));
             }
+
             let old = stored.map_or(&[][..], |user| &user.roles[..]);
             for role in item.roles.iter().filter(|role| !old.contains(*role)) {
                 spelling::check_role(role).map_err(|error| self.invalid(*line, error))?;
@@ -173,6 +176,7 @@ impl<'a> Planner<'a> {
             }
             let lost = old.iter().filter(|role| !item.roles.contains(*role));
             changes.lost.extend(lost.map(String::as_str));
+
             let roles = format!("roles={}", output::list(&item.roles));
             if stored.is_some() {
                 let details = vec![format!("{roles} (was {})", output::list(old))];
@@ -181,6 +185,7 @@ impl<'a> Planner<'a> {
                 self.request(Phase::Users, "/users/passwd", body);
                 continue;
             }
+
             spelling::check_user(name).map_err(|error| self.invalid(*line, error))?;
             let no_password = item.password_file.is_none();
             if no_password {
@@ -192,6 +197,7 @@ impl<'a> Planner<'a> {
             let request = self.request(Phase::Users, "/users/add", body);
             request.password_file.clone_from(&item.password_file);
         }
+
         if without_password > 0 {
             self.plan.warnings.push(format!(
                 "{} will have no password, and so can log in only by certificate or token until \
@@ -210,6 +216,7 @@ impl<'a> Planner<'a> {
                 .filter(|acl| acl.permission == Permission::Deny)
                 .map(Rule::from),
         );
+
         let mut has_pruned = false;
         for (name, user) in &cluster.users {
             if file.users.contains_key(name) || !self.prunes(Kind::Users, name) {
@@ -227,9 +234,11 @@ impl<'a> Planner<'a> {
                     deny.principal
                 )));
             }
+
             self.request(Phase::PruneUsers, "/users/remove", json!({ "name": name }));
             has_pruned = true;
         }
+
         if has_pruned {
             let text = "a removed user loses its sessions and its retained messages are withheld, but its \
                         certificate or token still logs in; `mainstem user retire` keeps a device out";

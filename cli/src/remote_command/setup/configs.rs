@@ -69,6 +69,7 @@ impl Scope {
     pub(super) fn read(self, entries: Vec<(String, Node)>) -> Result<Configs, Mistake> {
         let mut found = Vec::new();
         flatten("", entries, &mut found);
+
         let mut configs = Configs::new();
         for (key, node) in found {
             let value = self.parse(&key, &node.texts(&key)?.join(","));

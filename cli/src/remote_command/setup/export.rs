@@ -282,6 +282,7 @@ fn quota(entity: &QuotaEntity, limits: &Limits) -> Result<Flattened<Table>, Comm
             EntityName::Named(name) => first.insert(key, name.as_str().into()),
         };
     }
+
     let rest = limits.iter().map(|(key, limit)| {
         let is_whole = limit.fract() == 0.0 && *limit <= INTEGER_MAX;
         let value = if is_whole {
@@ -384,6 +385,7 @@ pub(super) fn run(options: &ConnectionOptions) -> Result<ExitCode, CommandError>
     let client = Client::new(options)?;
     let cluster = Cluster::fetch(&client)?;
     let stored = &cluster.stored;
+
     let topics = stored.topics.iter();
     let topics = topics.filter_map(|(name, stored)| Some((name, topic(&cluster, name, stored)?)));
     let routes = cluster.routes.iter().map(|route| Route {
@@ -407,6 +409,7 @@ pub(super) fn run(options: &ConnectionOptions) -> Result<ExitCode, CommandError>
         .schemas
         .iter()
         .map(|topic| Ok((topic, schema(&client, topic)?)));
+
     let exported = Exported {
         version: 1,
         configs: shown(Scope::Cluster, &stored.configs),

@@ -159,6 +159,7 @@ fn route(node: Node) -> Result<Route, Mistake> {
 fn user(name: &str, node: Node, directory: &Path) -> Result<User, Mistake> {
     let keys = ["roles", "role", "password_file", "no_password"];
     let fields = node.fields("[users.NAME]", &keys)?;
+
     let roles = [fields.texts("roles")?, fields.texts("role")?].concat();
     let unchecked = PlannedUser {
         name: name.to_owned(),
@@ -176,6 +177,7 @@ fn user(name: &str, node: Node, directory: &Path) -> Result<User, Mistake> {
     let roles = checked
         .map_err(|error| mistake(fields.line, error.message))?
         .roles;
+
     let password_file = fields
         .text("password_file")?
         .map(|file| directory.join(file));
@@ -183,6 +185,7 @@ fn user(name: &str, node: Node, directory: &Path) -> Result<User, Mistake> {
         let text = "no_password and password_file exclude each other";
         return Err(mistake(fields.line, text));
     }
+
     Ok(User {
         roles,
         password_file,
@@ -207,6 +210,7 @@ fn resource(fields: &Fields) -> Result<(ResourceType, String), Mistake> {
                 .then(|| (ResourceType::Cluster, name.to_owned())),
         );
     }
+
     let text =
         "an ACL has exactly one of topic, mqtt, group, transactional_id, cluster and metrics";
     let only = found.pop().filter(|_| found.is_empty());
@@ -281,6 +285,7 @@ fn quota(node: Node) -> Result<(QuotaEntity, Limits), Mistake> {
     ];
     keys.extend(QuotaKey::VALUES.map(QuotaKey::name));
     let fields = node.fields("[[quotas]]", &keys)?;
+
     let part = |key: &str| match (fields.text(key)?, fields.flag(&format!("{key}_default"))?) {
         (Some(_), true) => {
             let text = format!("{key} and {key}_default exclude each other");
@@ -298,6 +303,7 @@ fn quota(node: Node) -> Result<(QuotaEntity, Limits), Mistake> {
     if let Some(EntityName::Named(address)) = &mut entity.ip {
         respell_address(address);
     }
+
     let mut limits = Limits::new();
     for name in QuotaKey::VALUES.map(QuotaKey::name) {
         let parse = |text: &str| quota::key_and_value(&format!("{name}={text}"));
@@ -312,6 +318,7 @@ fn quota(node: Node) -> Result<(QuotaEntity, Limits), Mistake> {
             limits.insert(key, value);
         }
     }
+
     if limits.is_empty() {
         return Err(mistake(fields.line, "the entry sets no quota"));
     }
@@ -332,6 +339,7 @@ fn link(name: &str, node: Node) -> Result<AddLink, Mistake> {
     let flags = BTreeMap::from_iter(flags);
     let keys = Vec::from_iter(flags.keys().map(String::as_str));
     let fields = node.fields("[links.NAME]", &keys)?;
+
     let mut words = vec!["link".to_owned(), "add".to_owned()];
     for (key, (long, takes_values)) in &flags {
         if *takes_values {
@@ -346,6 +354,7 @@ fn link(name: &str, node: Node) -> Result<AddLink, Mistake> {
         }
     }
     words.extend(["--".to_owned(), name.to_owned()]);
+
     // A message names the flag that it is about, which leads to the line.
     let located = |text: String| {
         let text = text
@@ -358,6 +367,7 @@ fn link(name: &str, node: Node) -> Result<AddLink, Mistake> {
         let key = keys.find(|key| fields.entries.contains_key(key));
         mistake(fields.line_of(&key.unwrap_or_default()), text)
     };
+
     let matches = command.try_get_matches_from(words);
     let action = matches.and_then(|matches| LinkAction::from_arg_matches(&matches));
     let action = action.map_err(|error| located(error.to_string()))?;
@@ -383,6 +393,7 @@ fn version(
         version: fields.parsed("version", str::parse)?,
     };
     let embedded = fields.take_list("files")?;
+
     let has_file = arguments.file.is_some();
     let has_subject = arguments.subject.is_some();
     let sources = [has_file, has_subject, !embedded.is_empty()];
@@ -399,6 +410,7 @@ fn version(
             "version needs subject, and include needs file",
         ));
     }
+
     let source = arguments.read();
     let mut source = source.map_err(|error| mistake(fields.line_of("file"), error))?;
     for file in embedded {
@@ -408,6 +420,7 @@ fn version(
             text: file.required("text")?,
         });
     }
+
     let files = source.files.iter().cloned();
     let files = Vec::from_iter(files.map(|SchemaFile { name, text }| SourceFile { name, text }));
     if let Some(root) = files.first() {
@@ -420,6 +433,7 @@ fn version(
         whole.drop_comments_if_too_large();
         Schema::compile(&whole).map_err(|error| mistake(line, error))?;
     }
+
     Ok(source)
 }
 
@@ -436,6 +450,7 @@ fn schema(topic: &str, node: Node, directory: &Path) -> Result<DeclareSchema, Mi
     let mut fields = node.fields("[schemas.TOPIC]", &[of_version, of_schema].concat())?;
     let format = |name: &str| Format::from_name(name).ok_or("expected protobuf, avro or json");
     let format = fields.parsed("format", format)?;
+
     let mut versions = Vec::new();
     for node in fields.take_list("versions")? {
         let mut fields = node.fields("[[versions]]", &of_version)?;
@@ -455,6 +470,7 @@ fn schema(topic: &str, node: Node, directory: &Path) -> Result<DeclareSchema, Mi
             format!("a topic keeps at most {VERSIONS_MAX} versions"),
         ));
     }
+
     let frame = fields.flag("frame")?;
     let on_invalid = match fields.parsed("on_invalid", schema::on_invalid)? {
         Some(OnInvalid::Off | OnInvalid::Count) if frame => {
@@ -465,6 +481,7 @@ fn schema(topic: &str, node: Node, directory: &Path) -> Result<DeclareSchema, Mi
         None if frame => OnInvalid::DeadLetter,
         None => OnInvalid::Off,
     };
+
     Ok(DeclareSchema {
         topic: topic.to_owned(),
         format: fields.text("format")?,
@@ -512,6 +529,7 @@ impl SetupFile {
                 "the file must begin with `version = 1`, the only version that this release reads";
             return Err(mistake(root.line_of("version"), text));
         }
+
         let mut file = Self {
             path: path.to_owned(),
             configs_line: root.line_of("configs"),
@@ -524,6 +542,7 @@ impl SetupFile {
             links: named(&mut root, "links", link)?,
             ..Self::default()
         };
+
         let mut filters = BTreeSet::new();
         for node in root.take_list("routes")? {
             let line = node.line;
@@ -533,11 +552,13 @@ impl SetupFile {
             }
             file.routes.push(Listed { line, item });
         }
+
         for node in root.take_list("acls")? {
             let line = node.line;
             file.acls
                 .extend(acls(node, &mut budget)?.into_iter().map(|acl| (acl, line)));
         }
+
         for node in root.take_list("quotas")? {
             let line = node.line;
             let (entity, item) = quota(node)?;
@@ -548,6 +569,7 @@ impl SetupFile {
                 ));
             }
         }
+
         Ok(file)
     }
 

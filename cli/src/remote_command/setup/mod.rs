@@ -131,6 +131,7 @@ pub(crate) async fn apply_with_links_paused(
             topic.item.replication_factor = topic.item.replication_factor.map(|_| 1);
             topic.item.configs.remove(MIN_INSYNC_CONFIG);
         }
+
         let server = Server {
             host: match admin {
                 SocketAddr::V4(address) => address.ip().to_string(),
@@ -144,11 +145,13 @@ pub(crate) async fn apply_with_links_paused(
             alternatives: Vec::new(),
             login: None,
         })?;
+
         let mut plan = apply::plan(&client, &file, &[])?;
         plan.warnings.iter().for_each(|text| output::warn(text));
         apply::read_passwords(&mut plan)?;
         apply::carry_out(&client, &plan)
     };
+
     // The client blocks on a runtime of its own.
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let started = std::thread::Builder::new().spawn(move || drop(sender.send(work())));
@@ -238,6 +241,7 @@ impl ApplyArguments {
         } else {
             Client::new(&self.options)?
         };
+
         let mut plan = apply::plan(&client, &file, &self.comparison.prune)?;
         show(&self.options, &client, &plan)?;
         if !plan.losses.is_empty() && !self.delete_records {
@@ -245,6 +249,7 @@ impl ApplyArguments {
                 "the plan can delete records, which needs --delete-records; nothing was changed";
             return Err(CommandError::rejected(reason));
         }
+
         apply::read_passwords(&mut plan)?;
         let removes = plan
             .changes
@@ -260,6 +265,7 @@ impl ApplyArguments {
                 return Err(CommandError::rejected(reason));
             }
         }
+
         apply::carry_out(&client, &plan)?;
         if self.options.json || plan.changes.is_empty() {
             return Ok(ExitCode::SUCCESS);

@@ -185,6 +185,7 @@ impl Plan {
             plan: Self::default(),
             subject: String::new(),
         };
+
         let nodes = planner.cluster_configs();
         let mut moved = planner.topics(&nodes)?;
         planner.schemas(schemas)?;
@@ -198,6 +199,7 @@ impl Plan {
         }
         planner.quotas()?;
         planner.links()?;
+
         let mut plan = planner.plan;
         plan.requests.sort_by_key(|request| request.phase);
         Ok(plan)
@@ -314,6 +316,7 @@ impl Planner<'_> {
                     .map(|(key, limit)| (key.name().to_owned(), *limit)),
             )
         };
+
         for (entity, Listed { line, item }) in &file.quotas {
             let old = cluster.quotas.get(entity).unwrap_or(&none);
             if old == item {
@@ -322,6 +325,7 @@ impl Planner<'_> {
             if let Some(EntityName::Named(user)) = entity.user.as_ref().filter(|_| old.is_empty()) {
                 spelling::check_quota_user(user).map_err(|error| self.invalid(*line, error))?;
             }
+
             let action = if old.is_empty() {
                 Action::Add
             } else {
@@ -329,6 +333,7 @@ impl Planner<'_> {
             };
             let details = differences(&by_name(old), &by_name(item), |_, limit| limit.to_string());
             self.change(action, Kind::Quotas, entity, Some(*line), details);
+
             let entity = Entity::from(entity);
             self.request(
                 Phase::Quotas,
@@ -344,6 +349,7 @@ impl Planner<'_> {
                 );
             }
         }
+
         for (entity, limits) in &cluster.quotas {
             if !file.quotas.contains_key(entity) && self.prunes(Kind::Quotas, entity) {
                 let keys = Vec::from_iter(limits.keys());
@@ -351,6 +357,7 @@ impl Planner<'_> {
                 self.request(Phase::Quotas, "/quotas/remove", body);
             }
         }
+
         Ok(())
     }
 
@@ -373,6 +380,7 @@ impl Planner<'_> {
                 after.push((name.as_str(), &link.options));
             }
         }
+
         for name in file.links.keys() {
             self.link(name, &after)?;
         }
@@ -392,6 +400,7 @@ impl Planner<'_> {
         if old == new && was_paused == item.paused {
             return Ok(());
         }
+
         let is_kafka = |spec: &LinkSpec| spec.url.starts_with("kafka");
         if stored.is_some_and(|link| is_kafka(&link.options) != is_kafka(spec)) {
             let text =
@@ -402,6 +411,7 @@ impl Planner<'_> {
             return Err(self.reject(*line, "with security, a link needs `as`, its local user"));
         }
         check_loops(name, spec, after.iter().copied()).map_err(|text| self.reject(*line, text))?;
+
         let mut details = differences(&old, &new, |_, value| value.to_string());
         details.extend((was_paused != item.paused).then(|| format!("paused={}", item.paused)));
         let action = if stored.is_some() {
@@ -410,6 +420,7 @@ impl Planner<'_> {
             Action::Add
         };
         self.change(action, Kind::Links, name, Some(*line), details);
+
         // Only the trial of the connection finds the ends of the remote topics, where a link starts.
         let needs_ends = is_kafka(spec) && !spec.inbound.is_empty();
         let check = needs_ends && !item.paused && item.check != Some(false);
@@ -419,6 +430,7 @@ impl Planner<'_> {
             self.request(Phase::StartLinks, "/api/v1/links/add", body);
             return Ok(());
         }
+
         if !was_paused {
             self.request(
                 Phase::StopLinks,

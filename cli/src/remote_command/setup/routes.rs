@@ -287,8 +287,10 @@ impl Planner<'_> {
             let text = format!("{gap}, which leaves stored data where it is: set from_now = true");
             return Err(self.reject(line, text));
         }
+
         let own = BTreeSet::from([old.topic.clone(), new.topic.clone()]);
         let others = BTreeSet::from_iter(others.difference(&own).cloned());
+
         let listed = self
             .file
             .acls
@@ -300,6 +302,7 @@ impl Planner<'_> {
             Permission::Allow => names_one_of(acl, &others),
             Permission::Deny => names_one_of(acl, &own),
         });
+
         widening.map_or(Ok(()), |acl| {
             let text = format!(
                 "{gap}, and in between, the ACL `{acl}` could give its messages to others; if that is \

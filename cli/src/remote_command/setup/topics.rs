@@ -159,6 +159,7 @@ impl Planner<'_> {
     pub(super) fn cluster_configs(&mut self) -> Vec<Defaults> {
         let file = self.file;
         let stored = &self.cluster.stored;
+
         let mut after = stored.configs.clone();
         let mut unset = Vec::new();
         for (key, value) in stored
@@ -174,6 +175,7 @@ impl Planner<'_> {
                 unset.push(key);
             }
         }
+
         let mut set = file.configs.clone();
         set.retain(|key, value| stored.configs.get(key) != Some(&*value));
         for (key, value) in &set {
@@ -187,6 +189,7 @@ impl Planner<'_> {
             details.extend(old.map(|old| format!("(was {})", Scope::Cluster.show(key, &old))));
             self.change(action, Kind::Configs, key, Some(file.configs_line), details);
         }
+
         if after != stored.configs {
             let body = json!({ "set": set, "unset": unset });
             let request =
@@ -194,6 +197,7 @@ impl Planner<'_> {
             request.subject = file.at(file.configs_line, "the configs of the cluster");
             request.has_dry_run = true;
         }
+
         let defaults = stored.nodes.iter().map(|node| Defaults {
             old: defaults_of(node, &stored.configs),
             new: defaults_of(node, &after),
@@ -215,6 +219,7 @@ impl Planner<'_> {
                 None if topic.origin == TopicOrigin::Admin => drop(self.prunes(Kind::Topics, name)),
                 None => {}
             }
+
             let mut lost = None;
             for defaults in nodes {
                 let [old, first, second, new] = edit.states(&topic.configs, defaults);
@@ -233,6 +238,7 @@ impl Planner<'_> {
                         self.reject(listed.map_or(file.configs_line, |listed| listed.line), text)
                     );
                 }
+
                 lost = lost.or_else(|| loss(&old, &new));
                 if ends[0] != ends[1] {
                     moved.add_access_of(name);
@@ -242,6 +248,7 @@ impl Planner<'_> {
                 .losses
                 .extend(lost.map(|loss| format!("topic {name}: {loss}")));
         }
+
         let changes_configs =
             self.plan.requests.iter().any(|request| {
                 request.path == ALTER_TOPIC || request.phase == Phase::ClusterConfigs
@@ -252,6 +259,7 @@ impl Planner<'_> {
                  delete records"
             ));
         }
+
         for (name, listed) in file
             .topics
             .iter()
@@ -265,6 +273,7 @@ impl Planner<'_> {
                 moved.add_access_of(name);
             }
         }
+
         Ok(moved)
     }
 

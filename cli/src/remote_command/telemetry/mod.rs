@@ -93,6 +93,7 @@ impl Reading {
         if let Some(to) = self.to.filter(|_| is_first_pass) {
             origin::set_end(&mut query, self.from, to)?;
         }
+
         query["text"] = json!(self.text);
         let mut condition = Where::of(&self.conditions)?;
         query["where"] = json!(condition.as_ref().map(|condition| &condition.text));
@@ -101,6 +102,7 @@ impl Reading {
             .decode
             .as_deref()
             .or(output::has_tables().then_some("auto"));
+
         let mut scanned = 0_u64;
         let mut progress = ProgressLines::new();
         loop {
@@ -115,6 +117,7 @@ impl Reading {
             if let Some(condition) = &mut condition {
                 condition.add(found.condition)?;
             }
+
             let has_enough = each(page.items, &mut query)?.is_break();
             if is_first_pass
                 && let Some(condition) = condition.as_ref().filter(|_| has_enough || !page.more)
@@ -124,6 +127,7 @@ impl Reading {
             if has_enough {
                 return Ok(query["until"].take());
             }
+
             scanned = scanned.saturating_add(page.scanned);
             if !page.more {
                 let end = query["until"].take();
@@ -134,6 +138,7 @@ impl Reading {
                     )))
                 });
             }
+
             let state = format!("scanned {scanned} records, about {} left", page.remaining);
             if scanned >= self.scan_max {
                 return Err(CommandError::rejected(format!(
@@ -141,6 +146,7 @@ impl Reading {
                 )));
             }
             progress.show(|| state);
+
             if let Some(parameters) = query.as_object_mut() {
                 parameters
                     .retain(|name, _| ![start, "to_offset", "to_time_ms"].contains(&name.as_str()));

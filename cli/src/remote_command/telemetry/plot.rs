@@ -122,11 +122,13 @@ impl PlotArguments {
             let text = "--json cannot be used with --csv";
             return Err(CommandError::Usage(text.to_owned()));
         }
+
         let client = Client::new(options)?;
         let mut query = self.source.query();
         query["field"] = json!(self.field);
         query["merged"] = json!("true");
         query["step_ms"] = json!("1");
+
         let mut series = Series {
             step_ms: 1,
             is_round: output::has_tables() && !options.json && !self.csv,
@@ -154,11 +156,13 @@ impl PlotArguments {
                         });
                     }
                 }
+
                 series.coarsen(usize::from(self.points));
                 query["step_ms"] = json!(series.step_ms.to_string());
                 Ok(ControlFlow::Continue(()))
             };
         let read = self.reading.pages(&client, SUMMARY_PATH, query, each);
+
         let points: Vec<_> = series.points.values().copied().collect();
         if points.is_empty() && read.is_ok() {
             eprintln!("mainstem: no record has a number there; check --field and --from");
@@ -195,6 +199,7 @@ fn bars(series: &Series, points: &[Point]) -> Vec<String> {
             point.mean, point.min, point.max, point.count
         )
     };
+
     let mut width = BAR_WIDTH;
     if series.is_round {
         // Two blanks surround the bar.
@@ -205,6 +210,7 @@ fn bars(series: &Series, points: &[Point]) -> Vec<String> {
             .saturating_sub(widest)
             .clamp(BAR_WIDTH_MIN, BAR_WIDTH);
     }
+
     let means = || points.iter().map(|point| point.mean);
     let low = means().fold(f64::MAX, f64::min);
     let high = means().fold(f64::MIN, f64::max);

@@ -117,6 +117,7 @@ impl SearchArguments {
                 seen: BTreeSet::new(),
             });
         }
+
         query["all_fields"] = json!("true");
         let mut paths = self.csv.then(BTreeSet::new);
         if let Some(paths) = &mut paths {
@@ -133,6 +134,7 @@ impl SearchArguments {
                 Ok(())
             })?;
         }
+
         Ok(FieldColumns::All {
             paths,
             incomplete: 0,
@@ -172,6 +174,7 @@ impl SearchArguments {
         let headings = columns.headings();
         let fields = headings.iter().map(String::as_str);
         let names: Vec<&str> = COLUMNS.into_iter().chain(fields).chain(["value"]).collect();
+
         let is_terminal = output::has_tables();
         let shown = |row: String| if is_terminal { escape::line(&row) } else { row };
         let mut line = |found: &FlatRecord| -> Result<String, CommandError> {
@@ -191,6 +194,7 @@ impl SearchArguments {
                 pairs.join(" ")
             })
         };
+
         let mut printed = 0;
         let mut header = self.csv.then(|| shown(csv::row(&names)));
         self.read(client, query, &mut |records| {
@@ -209,6 +213,7 @@ impl SearchArguments {
             }
             out.flush().map_err(CommandError::Output)
         })?;
+
         if printed == 0 {
             eprintln!("mainstem: no record matches");
         } else {

@@ -46,6 +46,7 @@ impl TreeArguments {
     ) -> Result<ExitCode, CommandError> {
         let client = Client::new(options)?;
         let query = json!({ "filter": self.filter });
+
         let mut topics = BTreeMap::<String, Summary>::new();
         let mut bytes = 0;
         let each =
@@ -63,6 +64,7 @@ impl TreeArguments {
                         }
                     }
                 }
+
                 if bytes > BYTES_MAX {
                     let text = "the result is incomplete: too many topics; give a narrower filter";
                     return Err(CommandError::rejected(text));
@@ -70,6 +72,7 @@ impl TreeArguments {
                 Ok(ControlFlow::Continue(()))
             };
         let read = self.reading.pages(&client, SUMMARY_PATH, query, each);
+
         let topics: Vec<_> = topics.into_values().collect();
         if topics.is_empty() && read.is_ok() {
             eprintln!("mainstem: no stored message matches; try `mainstem mqtt publish`");

@@ -60,6 +60,7 @@ impl RestoreArguments {
                  records for good.",
             )?;
         }
+
         let topics = self.topics.iter().cloned().collect();
         let body = StartRestore {
             topics,
@@ -67,6 +68,7 @@ impl RestoreArguments {
             offset_gap: self.gap.offset_gap,
         };
         let mut status: RestoreStatus = client.post("/tier/restore", &body)?;
+
         let id = status.id.clone();
         let mut progress = ProgressLines::new();
         while let Some(step) = &status.step {
@@ -81,6 +83,7 @@ impl RestoreArguments {
                 return Err(CommandError::rejected(reason.to_owned()));
             }
         }
+
         for warning in &status.warnings {
             output::warn(warning);
         }
@@ -88,6 +91,7 @@ impl RestoreArguments {
         if let Some(error) = status.error {
             return Err(CommandError::rejected(error));
         }
+
         if status.topics.is_empty() {
             output::warn("the store has no topic to restore, so new topics may use old offsets");
         }

@@ -97,6 +97,7 @@ impl VerifyArguments {
             let text = "tier verify reads the store itself: give --config or --set, not --admin";
             return Err(CommandError::Usage(text.to_owned()));
         }
+
         let sources = Sources {
             file: None,
             env: process_env(),
@@ -108,6 +109,7 @@ impl VerifyArguments {
         let Some(config) = settings::report(&loaded) else {
             return Ok(ExitCode::from(settings::INVALID));
         };
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
@@ -117,6 +119,7 @@ impl VerifyArguments {
             node: "the store".to_owned(),
             reason,
         })?;
+
         let code = output::show_lines(options, &lines(&report), text)?;
         // Without the metadata, the leftovers of a deleted topic look like a topic that has lost
         // objects.
@@ -127,6 +130,7 @@ impl VerifyArguments {
                  a late write has left the rest; if no topic has the id in the key, delete that prefix"
             );
         }
+
         Ok(if report.damage.is_empty() {
             code
         } else {

@@ -128,6 +128,7 @@ impl AlterArguments {
                 vec![format!("topic {name} now has {partitions} partitions")]
             });
         }
+
         if self.edit.is_empty() {
             let reason = "nothing to change: give KEY=VALUE, --unset or --partitions";
             return Err(CommandError::Usage(reason.to_owned()));
@@ -138,6 +139,7 @@ impl AlterArguments {
             unset: self.edit.unset.clone(),
             dry_run: self.edit.dry_run,
         };
+
         let client = Client::new(options)?;
         let path = "/api/v1/topics/alter";
         let altered = self.edit.send(&client, path, &body, &self.confirmation);
@@ -178,6 +180,7 @@ impl TrimArguments {
             };
             client.post::<RecordsDeleted>("/api/v1/records/delete", &body)
         };
+
         let mut at_most = None;
         if !self.dry_run && self.confirmation.is_needed() {
             let planned = trim(None, true)?;
@@ -189,6 +192,7 @@ impl TrimArguments {
             let starts = partitions.map(|one| (one.partition, one.start_offset));
             at_most = Some(starts.collect());
         }
+
         output::show(options, &trim(at_most, self.dry_run)?, trim_lines)
     }
 

@@ -161,6 +161,7 @@ impl ConsumeArguments {
         if printed == count {
             return Ok(());
         }
+
         let mut end = None;
         let mut reported = None;
         let mut stalled_since = None;
@@ -174,11 +175,13 @@ impl ConsumeArguments {
                 printed += 1;
             }
             out.flush().map_err(CommandError::Output)?;
+
             let problem = describe(&page.unavailable);
             if let Some(problem) = problem.as_ref().filter(|_| problem != reported) {
                 output::warn(problem);
             }
             reported = problem;
+
             if printed == count {
                 return Ok(());
             }
@@ -194,6 +197,7 @@ impl ConsumeArguments {
                 }
                 _ => stalled_since = None,
             }
+
             if is_following && !page.more && !is_waiting {
                 eprintln!("mainstem: waiting for new records; end with Ctrl-C");
                 is_waiting = true;
@@ -207,6 +211,7 @@ impl ConsumeArguments {
                 json!({ "cursor": page.next, "until": end.get_or_insert(page.tail) })
             };
         }
+
         if printed == 0 {
             eprintln!("mainstem: no records; try {}", self.advice());
         }
@@ -236,6 +241,7 @@ impl ConsumeArguments {
             }
             Begin::Last(wanted) => wanted,
         };
+
         let fetch = |start, limit| self.fetch(client, start, limit, format);
         let records = last::read(wanted, format, fetch)?;
         let mut printed = 0;
@@ -247,6 +253,7 @@ impl ConsumeArguments {
             printed += 1;
         }
         out.flush().map_err(CommandError::Output)?;
+
         // Without --follow, records written after the first page are not printed.
         let until = (!self.follow).then_some(&records.tail);
         Ok((printed, json!({ "cursor": records.tail, "until": until })))
@@ -264,6 +271,7 @@ impl ConsumeArguments {
         query["partition"] = json!(self.partition.map(|index| index.to_string()));
         query["limit"] = json!(limit.to_string());
         query["bytes_max"] = json!(format.bytes_max().map(|bytes| bytes.to_string()));
+
         let path = "/api/v1/records";
         let mut page: RecordPage = match (&self.decode, format) {
             (Some(encoding), _) => decoding::look_up(client, path, &query, encoding)?,
@@ -278,6 +286,7 @@ impl ConsumeArguments {
             }
             (None, _) => client.look_up(path, &query)?,
         };
+
         if matches!(format, Format::Details | Format::Values(_)) {
             for record in &mut page.items {
                 if let Some(decoded) = record.decoded.take() {

@@ -47,6 +47,7 @@ pub(crate) fn rename_topic_configs(mut arguments: Vec<OsString>) -> Vec<OsString
     let Some(action) = action.filter(|_| is_topic) else {
         return arguments;
     };
+
     let is_setting = |text: &str| {
         text.split_once('=')
             .is_some_and(|pair| !pair.0.contains('/'))
@@ -66,6 +67,7 @@ pub(crate) fn rename_topic_configs(mut arguments: Vec<OsString>) -> Vec<OsString
             arguments[index] = format!("--topic-config{rest}").into();
         }
     }
+
     arguments
 }
 
@@ -89,6 +91,7 @@ impl CreateArguments {
                 return Err(CommandError::Usage(format!("config {key} is given twice")));
             }
         }
+
         let body = NewTopic {
             name: self.topic.clone(),
             partitions: self.partitions,
@@ -102,6 +105,7 @@ impl CreateArguments {
             Err(error) => return Err(hints::for_topic_keys(error, body.configs.keys())),
             Ok(topic) => Some(topic),
         };
+
         let outcome = CreateOutcome {
             name: &self.topic,
             created: topic.is_some(),

@@ -47,6 +47,7 @@ impl DeleteArguments {
                 vec![format!("dry run: would delete topic {name} with {records}")]
             });
         }
+
         if self.confirmation.is_needed() {
             let topic = self.deletable(&client)?;
             let records = records(&topic);
@@ -54,6 +55,7 @@ impl DeleteArguments {
             let size = size.map(|size| format!(" ({size})")).unwrap_or_default();
             confirm::ask(&format!("This deletes topic {name} with {records}{size}."))?;
         }
+
         let body = json!({ "name": self.topic });
         let deleted: Value = client.post("/api/v1/topics/delete", &body)?;
         output::show(options, &deleted, |_| vec![format!("deleted topic {name}")])

@@ -122,6 +122,7 @@ fn lines(description: &Description) -> Vec<String> {
     let share = number(*disk_share_percent);
     let size = output::size("size", topic.size_bytes);
     let first = format!("{line} id={id} {size} disk_share_percent={share}");
+
     let mut lines = vec![first];
     lines.extend(description.per_second.map(|rates| {
         format!(
@@ -148,6 +149,7 @@ impl DescribeArguments {
             Some(configs) => configs.retain(|config| self.all_configs || config.source == "topic"),
             None => output::warn("configs are not shown: they need DescribeConfigs on the topic"),
         }
+
         let path = "/api/v1/topics/partitions";
         let mut found: Vec<Partition> = listing::all(&client, path, &query, &mut unreachable)?;
         if let Some(index) = self.partition {
@@ -158,6 +160,7 @@ impl DescribeArguments {
                 return Err(CommandError::rejected(reason));
             }
         }
+
         let mut partitions = Vec::with_capacity(found.len());
         for partition in found {
             let query = json!({ "name": name, "partition": partition.partition.to_string() });
@@ -166,12 +169,14 @@ impl DescribeArguments {
             let chain = self.segments.then(fetch).transpose()?;
             partitions.push(DescribedPartition { partition, chain });
         }
+
         let mut per_second = None;
         if self.rates {
             let rates: Rates = client.look_up("/api/v1/topics/rates", &query)?;
             listing::warn_of(rates.unreachable, &mut unreachable);
             per_second = Some(rates.per_second);
         }
+
         let description = Description {
             topic,
             per_second,

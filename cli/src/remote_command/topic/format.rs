@@ -92,12 +92,14 @@ fn readable(record: &Record, is_mqtt: bool) -> String {
     let start = &name[..name.floor_char_boundary(TERMINAL_BYTES_MAX)];
     let rest = if start == name { "" } else { "..." };
     let topic = escape::value(start);
+
     let decoded = record.decoded.as_ref();
     let value = readable_value(
         decoded
             .map(|payload| &payload.json)
             .or(record.value.as_ref()),
     );
+
     let mut notes = Vec::from_iter(decoded.map(decoding::note));
     if !is_mqtt {
         notes.push(format!("partition={}", record.partition));
@@ -110,6 +112,7 @@ fn readable(record: &Record, is_mqtt: bool) -> String {
             }
         }
     }
+
     let line = format!("{time}  {topic}{rest}  {value}");
     if notes.is_empty() {
         line
@@ -126,6 +129,7 @@ fn details(record: &Record) -> String {
     let mut words = vec![format!(
         "{time} topic={topic} partition={partition} offset={offset}"
     )];
+
     if let Some(mqtt) = &record.mqtt {
         words.push(format!("mqtt_topic={}", escape::value(&mqtt.topic)));
     }
@@ -139,6 +143,7 @@ fn details(record: &Record) -> String {
             words.push(format!("header_count={}", kafka.header_count));
         }
     }
+
     words.push(pair("value", record.value.as_ref()));
     words.join(" ")
 }
@@ -164,6 +169,7 @@ impl FormatArguments {
                 "--json cannot be used with --keys, --key-separator, --delimiter or --details";
             return Err(CommandError::Usage(text.to_owned()));
         }
+
         Ok(if is_json {
             Format::Json
         } else if self.details {
@@ -219,6 +225,7 @@ impl Values<'_> {
             Some(excerpt) if excerpt.truncated => None,
             Some(excerpt) => self.bytes(excerpt.content),
         };
+
         let mut bytes = Vec::new();
         if let Some(separator) = self.key_separator {
             bytes = match record.mqtt.filter(|_| self.is_mqtt) {

@@ -59,6 +59,7 @@ pub(super) fn read(
     let mut printed = Vec::new();
     let mut bytes = 0;
     let mut tail = None;
+
     loop {
         let limit = (count - printed.len()).min(RECORDS_PAGE_MAX);
         let page = fetch(start.clone(), limit as u64)?;
@@ -74,6 +75,7 @@ pub(super) fn read(
             continue;
         }
         stalled_since = None;
+
         for record in page.items.into_iter().take(limit) {
             let mut text = Vec::<u8>::new();
             format.write(record, &mut text)?;
@@ -86,6 +88,7 @@ pub(super) fn read(
                 BYTES_MAX >> 20
             )));
         }
+
         // The first page fixes the end from which all pages count back.
         let end = tail.take().unwrap_or(page.tail);
         if printed.len() == count || !page.more {

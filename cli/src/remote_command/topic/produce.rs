@@ -139,6 +139,7 @@ impl ProduceArguments {
             in_doubt: 0,
             stored: BTreeMap::new(),
         };
+
         let sent = match (&self.value, &self.file) {
             (Some(value), _) => producer.send_one(value.as_encoded_bytes()),
             (None, Some(file)) => producer.send_one(&input::payload(Some(file))?),
@@ -148,6 +149,7 @@ impl ProduceArguments {
             source: Box::new(source),
             account: producer.account(),
         })?;
+
         let summary = Summary {
             topic: &self.topic,
             records: producer.stored_count(),
@@ -183,6 +185,7 @@ impl Producer<'_> {
         if io::stdin().is_terminal() {
             eprintln!("mainstem: each line is a record; end with Ctrl-D");
         }
+
         let mut source = BufReader::with_capacity(BATCH_BYTES_MAX, io::stdin().lock());
         let arguments = self.arguments;
         let mut line = Vec::new();
@@ -191,6 +194,7 @@ impl Producer<'_> {
             if !source.buffer().contains(&b'\n') {
                 self.flush()?;
             }
+
             let record = match read_line(&mut source, &mut line) {
                 Ok(false) => return Ok(()),
                 Ok(true) => arguments.key_and_value(&line),
@@ -237,11 +241,13 @@ impl Producer<'_> {
         if self.batch.records.is_empty() {
             return Ok(());
         }
+
         let answer = self.client.post("/api/v1/records/produce", &self.batch);
         if answer.as_ref().is_err_and(CommandError::is_outcome_unknown) {
             self.in_doubt = self.batch.records.len();
         }
         let Produced { records, .. } = answer?;
+
         for &Position { partition, offset } in &records {
             let stored = self.stored.entry(partition).or_insert(ProducedRange {
                 partition,
@@ -252,6 +258,7 @@ impl Producer<'_> {
             stored.records += 1;
             stored.last_offset = offset;
         }
+
         // Records without a key stay in the first record's partition, which preserves the order.
         if self.arguments.key.is_none() && self.arguments.key_separator.is_none() {
             self.batch.partition = records.first().map(|first| first.partition);

@@ -97,6 +97,7 @@ impl Plans {
         let mut lines = ProgressLines::new();
         let mut progress_at = env.now();
         let mut fewest_away = 0;
+
         loop {
             let has_moved = self.step(client, run, began_ms)?;
             let away = self.sum(GroupPlan::on_their_way);
@@ -106,6 +107,7 @@ impl Plans {
             } else if away == 0 || env.now() >= progress_at + RECONNECT_WAIT {
                 return Ok(());
             }
+
             lines.show(|| {
                 let moved = self.moved();
                 let left = self.sum(GroupPlan::left);

@@ -122,12 +122,14 @@ impl GroupPlan {
         if self.is_futile() {
             return None;
         }
+
         let latest = &self.referred[self.referred.len() - self.on_their_way()..];
         let mut expected = Vec::new();
         for node in self.nodes.iter().filter(|node| node.node != source.node) {
             let coming = latest.iter().filter(|to| **to == node.node).count();
             expected.push((node.clients + coming, node.node));
         }
+
         let mut to = Vec::new();
         for _ in 0..excess.min(MOVED_CLIENTS_MAX) {
             let (clients, emptiest) = expected.iter_mut().min()?;
