@@ -307,8 +307,9 @@ pub(crate) fn try_parse(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
     let words = remote_command::link::rename_ca(words);
 
     let command = help::complete(with_aliases(Cli::command()));
-    let matches = command.try_get_matches_from(&words);
-    let matches = matches.map_err(|error| near_miss::with_tips(error, &Cli::command(), &words))?;
+    let matches = command
+        .try_get_matches_from(&words)
+        .map_err(|error| near_miss::with_tips(error, &Cli::command(), &words))?;
     Cli::from_arg_matches(&matches)
 }
 

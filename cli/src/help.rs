@@ -43,8 +43,10 @@ pub(crate) fn complete(root: Command) -> Command {
         lines.push(format!("\n{header}{heading}:{header:#}"));
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
             let name = command.get_name();
-            let about = command.get_about().map(ToString::to_string);
-            let about = about.unwrap_or_default();
+            let about = command
+                .get_about()
+                .map(ToString::to_string)
+                .unwrap_or_default();
             lines.push(format!("  {literal}{name:<11}{literal:#}  {about}"));
         }
     }

@@ -55,9 +55,11 @@ fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
     let name = command.get_display_name().unwrap_or(command.get_name());
     // An empty date would vanish from the title line and shift the other fields. A real date would
     // make the pages differ between builds.
-    let page = Man::new(command.clone().override_usage(synopsis(command)));
-    let page = page.title(name.to_uppercase());
-    let page = page.date("\"\"").source(SOURCE).manual("Mainstem Manual");
+    let page = Man::new(command.clone().override_usage(synopsis(command)))
+        .title(name.to_uppercase())
+        .date("\"\"")
+        .source(SOURCE)
+        .manual("Mainstem Manual");
     let mut text = Vec::new();
     page.render(&mut text)?;
 
@@ -83,9 +85,11 @@ fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
 /// clap_mangen would omit the values.
 fn synopsis(command: &Command) -> String {
     let usage = command.clone().render_usage().to_string();
-    let options = command.get_arguments();
-    let options = options.filter(|option| !option.is_positional() && !option.is_hide_set());
-    let mut options: Vec<_> = options.map(ToString::to_string).collect();
+    let mut options: Vec<_> = command
+        .get_arguments()
+        .filter(|option| !option.is_positional() && !option.is_hide_set())
+        .map(ToString::to_string)
+        .collect();
     // The usage already has the required options.
     options.retain(|option| !usage.contains(option));
 

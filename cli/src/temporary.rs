@@ -113,10 +113,16 @@ impl TemporaryNode {
         };
 
         let needs_login_or_tls = config.security.enable || config.tls.admin;
-        let admin = addresses.admin.filter(|_| !needs_login_or_tls).ok_or(
-            "--setup needs an admin listener without security and TLS; use `mainstem apply` instead",
-        )?;
-        let applied = setup::apply_with_links_paused(admin, file).await;
-        applied.map_err(|error| error.to_string())
+        let admin = match addresses.admin {
+            Some(admin) if !needs_login_or_tls => admin,
+            _ => {
+                let text = "--setup needs an admin listener without security and TLS; use `mainstem apply` instead";
+                return Err(text.to_owned());
+            }
+        };
+
+        setup::apply_with_links_paused(admin, file)
+            .await
+            .map_err(|error| error.to_string())
     }
 }

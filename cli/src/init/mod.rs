@@ -118,12 +118,16 @@ fn create_all(dir: &Path, files: &[NewFile]) -> Result<(), InitError> {
     let mut created = Vec::new();
     let written = files.iter().try_for_each(|file| {
         let path = dir.join(file.name);
-        let mut options = OpenOptions::new();
-        let options = options.write(true).create_new(true).mode(file.mode);
-        let mut open = options.open(&path).map_err(at(&path))?;
+        let mut open = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(file.mode)
+            .open(&path)
+            .map_err(at(&path))?;
         created.push(path.clone());
-        let written = open.write_all(file.content.as_bytes());
-        written.and_then(|()| open.sync_all()).map_err(at(&path))
+        open.write_all(file.content.as_bytes())
+            .and_then(|()| open.sync_all())
+            .map_err(at(&path))
     });
 
     if written.is_err() {

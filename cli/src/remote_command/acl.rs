@@ -218,8 +218,8 @@ fn check(options: &ConnectionOptions, query: &CheckQuery) -> Result<ExitCode, Co
 }
 
 fn import(options: &ConnectionOptions, path: &Path) -> Result<ExitCode, CommandError> {
-    let file = mainstem_mosquitto::parse_acls(&input::import_file(path)?);
-    let file = file.map_err(|lines| CommandError::import(path, lines))?;
+    let file = mainstem_mosquitto::parse_acls(&input::import_file(path)?)
+        .map_err(|lines| CommandError::import(path, lines))?;
     for warning in &file.warnings {
         output::warn(&format!("{}: {warning}", path.display()));
     }

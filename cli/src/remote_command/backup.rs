@@ -216,9 +216,12 @@ impl BackupArguments {
         check_is_no_subcommand(path)?;
 
         let client = Client::for_secrets(&self.options)?;
-        let mut options = OpenOptions::new();
-        let file = options.write(true).create_new(true).mode(0o600).open(path);
-        let file = file.map_err(|error| CommandError::file(path, error))?;
+        let file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)
+            .map_err(|error| CommandError::file(path, error))?;
         let written = Self::write(&client, path, file).inspect_err(|_| {
             // Cleanup errors are ignored, because a restore would reject an incomplete file anyway.
             let _ = fs::remove_file(path);

@@ -296,9 +296,11 @@ impl StoreAction {
             }
         })?;
 
-        for line in lines.iter().filter(|_| verifies) {
-            if let Line::Backup(backup) = line {
-                code = report_missing(backup, code);
+        if verifies {
+            for line in &lines {
+                if let Line::Backup(backup) = line {
+                    code = report_missing(backup, code);
+                }
             }
         }
 

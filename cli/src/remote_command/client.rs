@@ -115,9 +115,9 @@ impl Client {
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, CommandError> {
-        let result = self.call(Method::POST, path, serde_json::to_vec(body)?);
-        let result = result.inspect(|_| called_node::announce_deletion(path));
-        result.map_err(|error| self.with_hint(error, path, body))
+        self.call(Method::POST, path, serde_json::to_vec(body)?)
+            .inspect(|_| called_node::announce_deletion(path))
+            .map_err(|error| self.with_hint(error, path, body))
     }
 
     /// Appends a hint to an error about a name that does not exist.
@@ -175,8 +175,10 @@ impl Client {
             let credentials = STANDARD.encode([name.as_bytes(), password].join(&b':'));
             request = request.header(header::AUTHORIZATION, format!("Basic {credentials}"));
         }
-        let request = request.body(Bytes::from(body));
-        let request = request.map_err(|error| CommandError::Encode(error.to_string()))?;
+        let request = request
+            .body(Bytes::from(body))
+            .map_err(|error| CommandError::Encode(error.to_string()))?;
+
         let response = self.runtime.block_on(async {
             let env = Env::real();
             self.target.server.send(&env, request, self.limits).await

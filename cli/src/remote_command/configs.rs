@@ -205,9 +205,11 @@ impl BrokerConfigArguments {
             dry_run: self.edit.dry_run,
         };
         let path = "/api/v1/cluster/configs/alter";
-        let altered = self.edit.send(&client, path, &body, &self.confirmation);
         let hinted = |error| hints::for_keys(error, self.edit.keys(), &broker_names());
-        let altered = altered.map_err(hinted)?;
+        let altered = self
+            .edit
+            .send(&client, path, &body, &self.confirmation)
+            .map_err(hinted)?;
         show_altered(options, &altered)
     }
 }

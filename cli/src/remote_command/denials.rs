@@ -24,13 +24,20 @@ pub(super) fn list(client: &Client, options: &ConnectionOptions) -> Result<ExitC
 }
 
 fn lines(denials: &Denials) -> Vec<String> {
-    let denied = denials.items.iter();
-    let denied = denied.map(|denial| line("denied", "resource", "operation", denial));
-    let logins = denials.failures.failed_logins.iter();
-    let logins = logins.map(|login| line("failed_login", "reason", "method", login));
-    let narrowed = denials.failures.narrowed_subscriptions.iter();
-    let narrowed =
-        narrowed.map(|subscription| line("narrowed", "resource", "operation", subscription));
+    let denied = denials
+        .items
+        .iter()
+        .map(|denial| line("denied", "resource", "operation", denial));
+    let logins = denials
+        .failures
+        .failed_logins
+        .iter()
+        .map(|login| line("failed_login", "reason", "method", login));
+    let narrowed = denials
+        .failures
+        .narrowed_subscriptions
+        .iter()
+        .map(|subscription| line("narrowed", "resource", "operation", subscription));
     let certificates = denials
         .rejected_certificates
         .iter()

@@ -210,9 +210,12 @@ fn confirm_moves(client: &Client, reset: &ResetGroup) -> Result<(), CommandError
         (Ordering::Greater, "skips unread records"),
         (Ordering::Less, "reads records again"),
     ] {
-        let moves = planned.offsets.iter();
-        let directions = moves.filter_map(|moved| Some(moved.offset.cmp(&moved.previous?)));
-        let count = directions.filter(|found| *found == direction).count();
+        let count = planned
+            .offsets
+            .iter()
+            .filter_map(|moved| Some(moved.offset.cmp(&moved.previous?)))
+            .filter(|found| *found == direction)
+            .count();
         if count > 0 {
             let partitions = output::counted(count, "partition");
             effects.push(format!("{effect} in {partitions}"));

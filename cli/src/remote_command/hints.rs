@@ -228,7 +228,9 @@ fn suggestion(name: &str, names: &[String], command: &str) -> String {
 /// Returns the only entry of `names` that begins with `name`, if `name` is most of that entry.
 fn completion<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
     let mut longer = names.iter().filter(|other| other.starts_with(name));
-    let only = longer.next().filter(|_| longer.next().is_none())?;
+    let (Some(only), None) = (longer.next(), longer.next()) else {
+        return None;
+    };
     (only != name && name.len() * 2 > only.len()).then_some(only.as_str())
 }
 

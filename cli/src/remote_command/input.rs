@@ -51,8 +51,8 @@ pub(super) fn password_prompt(user: &str) -> Result<Option<Vec<u8>>, CommandErro
     };
 
     let prompt = format!("Password of {}: ", escape::value(user));
-    let password = hidden_line(&terminal, &prompt);
-    let password = password.map_err(|error| CommandError::file(Path::new(TERMINAL), error))?;
+    let password = hidden_line(&terminal, &prompt)
+        .map_err(|error| CommandError::file(Path::new(TERMINAL), error))?;
     Ok(Some(TYPED.get_or_init(|| password).clone()))
 }
 
@@ -130,9 +130,10 @@ fn first_line(source: impl BufRead) -> io::Result<Vec<u8>> {
     let mut source = source.take(2 * PASSWORD_BYTES_MAX as u64);
     source.read_until(b'\n', &mut line)?;
 
-    let password = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&line);
-    let password = password.strip_suffix(b"\n").unwrap_or(password);
-    let password = password.strip_suffix(b"\r").unwrap_or(password);
+    let text = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&line);
+    let without_lf = text.strip_suffix(b"\n").unwrap_or(text);
+    let password = without_lf.strip_suffix(b"\r").unwrap_or(without_lf);
+
     match password.len() {
         0 => Err(io::Error::other("no password on the first line")),
         _ if password.contains(&0) => Err(io::Error::other(

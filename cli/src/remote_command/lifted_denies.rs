@@ -10,9 +10,9 @@ use mainstem_broker::security::Permission;
 /// token may bring its own.
 pub(super) fn lifted_denies<'a>(name: &str, roles: &[String], acls: &'a [Rule]) -> Vec<&'a Rule> {
     let denies_of = |kind: &'static str| {
-        let denies = acls.iter();
-        let denies = denies.filter(|rule| rule.permission == Permission::Deny.name());
-        denies.filter_map(move |rule| Some((rule.principal.strip_prefix(kind)?, rule)))
+        acls.iter()
+            .filter(|rule| rule.permission == Permission::Deny.name())
+            .filter_map(move |rule| Some((rule.principal.strip_prefix(kind)?, rule)))
     };
     let remains = |lifted: &Rule| {
         denies_of("User:").any(|(user, rule)| (user == name || user == "*") && equals(rule, lifted))

@@ -212,11 +212,14 @@ pub(crate) struct LinkArguments {
 /// Rewrites `--ca` to `--remote-ca` after `link add` or `link alter`, because clap would read
 /// `--ca` as the connection option. `hoist_command` must run first.
 pub(crate) fn rename_ca(mut arguments: Vec<OsString>) -> Vec<OsString> {
-    let is_link = arguments.get(1).is_some_and(|command| command == "link");
-    let action = arguments
+    if arguments.get(1).is_none_or(|command| command != "link") {
+        return arguments;
+    }
+
+    let first = arguments
         .iter()
-        .position(|word| word == "add" || word == "alter");
-    let first = action.filter(|_| is_link).unwrap_or(arguments.len());
+        .position(|word| word == "add" || word == "alter")
+        .unwrap_or(arguments.len());
     for argument in &mut arguments[first..] {
         let rest = argument.to_str().and_then(|word| word.strip_prefix("--ca"));
         if let Some(rest) = rest.filter(|rest| rest.is_empty() || rest.starts_with('=')) {
@@ -279,9 +282,11 @@ fn set_aside_lines(link: &LinkInfo) -> Vec<String> {
 
 /// Formats the value of an option. A terminal gets sizes and durations with units.
 fn option_text(option: &str, value: &Value) -> String {
-    match (option, value.as_u64().filter(|_| output::has_tables())) {
-        ("max_bytes_per_second" | "max_packet_size", Some(bytes)) => units::readable_size(bytes),
-        ("keep_alive" | "max_age", Some(seconds)) => {
+    match (option, value.as_u64()) {
+        ("max_bytes_per_second" | "max_packet_size", Some(bytes)) if output::has_tables() => {
+            units::readable_size(bytes)
+        }
+        ("keep_alive" | "max_age", Some(seconds)) if output::has_tables() => {
             units::readable_duration(Duration::from_secs(seconds))
         }
         _ => value
@@ -311,8 +316,11 @@ fn removal_loss(link: &LinkInfo) -> String {
 fn skip_loss(link: &LinkInfo, skip: &SkipLink) -> String {
     let name = escape::value(&link.name);
     let Some(topic) = &skip.topic else {
-        let record = link.status.blocked_record.as_deref();
-        let record = record.unwrap_or("the record at which it is blocked, if there is one");
+        let record = link
+            .status
+            .blocked_record
+            .as_deref()
+            .unwrap_or("the record at which it is blocked, if there is one");
         return format!("Link {name} will never copy {record}.");
     };
 

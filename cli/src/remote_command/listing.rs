@@ -200,7 +200,9 @@ impl PageArguments {
                 eprintln!("mainstem: more may follow: use --all, or --cursor {cursor}");
             }
             let is_empty = count == 0 && self.cursor.is_none() && unreachable.is_empty();
-            if let Some(hint) = hint.filter(|_| is_empty) {
+            if let Some(hint) = hint
+                && is_empty
+            {
                 eprintln!("mainstem: {hint}");
             }
             Ok(())

@@ -307,14 +307,17 @@ impl ConnectionOptions {
             return Err(usage(text));
         }
 
-        let tls = trust.map(Trust::config).transpose();
-        let tls = tls.map_err(|error| match &self.ca {
-            Some(file) => CommandError::file(file, error),
-            None => CommandError::Unreachable {
-                node: address.socket.to_string(),
-                reason: format!("{error}; name the node's CA with --ca"),
-            },
-        })?;
+        let tls = trust
+            .map(Trust::config)
+            .transpose()
+            .map_err(|error| match &self.ca {
+                Some(file) => CommandError::file(file, error),
+                None => CommandError::Unreachable {
+                    node: address.socket.to_string(),
+                    reason: format!("{error}; name the node's CA with --ca"),
+                },
+            })?;
+
         let server_at = |address: AdminAddress| Server {
             host: address.host,
             addresses: vec![address.socket],
@@ -365,10 +368,13 @@ impl ConnectionOptions {
         config: Option<&Config>,
         prompt: Prompt,
     ) -> Result<Option<(String, Vec<u8>)>, CommandError> {
-        let security = config.map(|config| &config.security);
-        let security = security.filter(|security| security.enable);
-        let name = self.login.as_ref();
-        let name = name.or(security.map(|security| &security.bootstrap_user));
+        let security = config
+            .map(|config| &config.security)
+            .filter(|security| security.enable);
+        let name = self
+            .login
+            .as_ref()
+            .or(security.map(|security| &security.bootstrap_user));
         // The bootstrap password is never sent under another name.
         let bootstrap = security.filter(|security| Some(&security.bootstrap_user) == name);
         let bootstrap_file =
@@ -411,8 +417,9 @@ impl AdminAddress {
         let socket = resolve_address(&text)?;
         let mut address = Self::of(socket);
         address.has_tls = has_tls;
-        let host = text.rsplit_once(':').map(|(host, _)| host);
-        if let Some(host) = host.filter(|_| !socket.ip().is_unspecified()) {
+        if let Some((host, _)) = text.rsplit_once(':')
+            && !socket.ip().is_unspecified()
+        {
             host.clone_into(&mut address.host);
         }
         Ok(address)

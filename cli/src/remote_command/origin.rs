@@ -58,8 +58,10 @@ fn parse_at(text: &str, now_ms: i64) -> Option<Origin> {
 
 /// Parses digits only, because a sign would suggest a relative offset.
 fn number(text: &str) -> Option<i64> {
-    let is_digits = text.bytes().all(|byte| byte.is_ascii_digit());
-    text.parse().ok().filter(|_| is_digits)
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok()
 }
 
 /// Parses a duration that has a unit. A number without a unit would be an offset.

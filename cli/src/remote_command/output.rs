@@ -108,9 +108,11 @@ pub(super) fn show_or_fail<T: Serialize>(
 
 fn print(lines: &[String]) -> Result<ExitCode, CommandError> {
     let mut stdout = io::BufWriter::new(io::stdout().lock());
-    let written = lines.iter().try_for_each(|line| writeln!(stdout, "{line}"));
-    let written = written.and_then(|()| stdout.flush());
-    written.map_err(CommandError::Output)?;
+    lines
+        .iter()
+        .try_for_each(|line| writeln!(stdout, "{line}"))
+        .and_then(|()| stdout.flush())
+        .map_err(CommandError::Output)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -219,7 +219,7 @@ impl Action for ProfileAction {
                 (Some(name), format!("{verb} profile {name}"))
             }
             Self::Use { name, none } => {
-                let name = name.as_ref().filter(|_| !none);
+                let name = if *none { None } else { name.as_ref() };
                 name.map(|name| all.get(name)).transpose()?;
                 all.default = name.cloned();
                 let done = name.map(|name| format!("the default profile is {name}"));
@@ -239,7 +239,10 @@ impl Action for ProfileAction {
         let text = serde_json::to_string_pretty(&all)? + "\n";
         replace(&file, text.as_bytes()).map_err(|error| CommandError::file(&file, error))?;
 
-        if let Some(name) = name.filter(|_| is_adding && all.default.is_none()) {
+        if let Some(name) = name
+            && is_adding
+            && all.default.is_none()
+        {
             eprintln!("mainstem: give --profile {name}, or run `mainstem profile use {name}`");
         }
         if matches!(self, Self::Use { .. }) {

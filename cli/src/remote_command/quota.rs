@@ -94,8 +94,9 @@ fn line(EntityQuotas { entity, quotas }: &EntityQuotas) -> String {
         };
         format!("{}={name}", escape::line(kind))
     });
-    let values = quotas.iter();
-    let values = values.map(|(key, value)| format!("{}={value}", key.name()));
+    let values = quotas
+        .iter()
+        .map(|(key, value)| format!("{}={value}", key.name()));
     parts.chain(values).collect::<Vec<_>>().join(" ")
 }
 
@@ -104,7 +105,10 @@ fn line(EntityQuotas { entity, quotas }: &EntityQuotas) -> String {
 impl Action for QuotaAction {
     fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         if let Self::Set { entity, .. } = self {
-            (entity.user.as_deref()).map_or(Ok(()), spelling::check_quota_user)?;
+            entity
+                .user
+                .as_deref()
+                .map_or(Ok(()), spelling::check_quota_user)?;
         }
 
         let client = Client::new(options)?;

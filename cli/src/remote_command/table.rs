@@ -99,14 +99,21 @@ fn table(rows: &[Row<'_>], width: usize, to_cell: ToCell) -> Vec<String> {
 /// Builds one column for each name in any row, in order of first appearance.
 fn columns(rows: &[Row<'_>], to_cell: ToCell) -> Vec<Column> {
     let mut seen = BTreeSet::new();
-    let names = rows.iter().flat_map(|row| &row.pairs).map(|pair| pair.0);
-    let names = names.filter(|name| seen.insert(*name));
+    let names = rows
+        .iter()
+        .flat_map(|row| &row.pairs)
+        .map(|pair| pair.0)
+        .filter(|name| seen.insert(*name));
     let columns = names.map(|name| {
         let heading = to_cell(name, "").heading;
-        let cells = rows.iter().map(|row| to_cell(name, row.value(name)).text);
-        let cells: Vec<String> = cells.collect();
-        let widths = cells.iter().map(|cell| display_width(cell));
-        let width = widths.fold(heading.len(), usize::max);
+        let cells: Vec<String> = rows
+            .iter()
+            .map(|row| to_cell(name, row.value(name)).text)
+            .collect();
+        let width = cells
+            .iter()
+            .map(|cell| display_width(cell))
+            .fold(heading.len(), usize::max);
         Column {
             heading,
             cells,

@@ -286,8 +286,8 @@ fn line(user: &User) -> String {
 fn import_mosquitto(options: &ConnectionOptions, path: &Path) -> Result<ExitCode, CommandError> {
     let client = Client::for_secrets(options)?;
     let file = input::import_file(path)?;
-    let users = mainstem_mosquitto::parse_passwords(&file);
-    let users = users.map_err(|lines| CommandError::import(path, lines))?;
+    let users = mainstem_mosquitto::parse_passwords(&file)
+        .map_err(|lines| CommandError::import(path, lines))?;
     import(options, &client, path, &users, |line, text| {
         CommandError::import(path, BadLines(vec![LineNote { line, text }]))
     })
@@ -298,11 +298,13 @@ fn import_emqx(
     path: &Path,
     hashes: &HashArguments,
 ) -> Result<ExitCode, CommandError> {
-    let scheme = hashes.scheme();
-    let scheme = scheme.map_err(|problem| CommandError::Usage(problem.to_owned()))?;
+    let scheme = hashes
+        .scheme()
+        .map_err(|problem| CommandError::Usage(problem.to_owned()))?;
     let client = Client::for_secrets(options)?;
-    let found = emqx_users::parse(&input::import_file(path)?, &scheme);
-    let found = found.map_err(|reason| CommandError::file(path, reason))?;
+    let found = emqx_users::parse(&input::import_file(path)?, &scheme)
+        .map_err(|reason| CommandError::file(path, reason))?;
+
     let users = found.iter().enumerate().map(|(line, entry)| PasswordLine {
         line,
         name: &entry.user.name,

@@ -70,8 +70,12 @@ impl TestArguments {
             } else {
                 "checked by the node itself"
             };
-            let reason = tested.reason.as_deref().map(escape::line);
-            let reason = reason.map(|text| format!(": {text}")).unwrap_or_default();
+            let reason = tested
+                .reason
+                .as_deref()
+                .map(escape::line)
+                .map(|text| format!(": {text}"))
+                .unwrap_or_default();
             let mut lines = vec![format!("{verdict} ({checker}){reason}")];
             let end = tested.expires_at_ms.map(rfc3339);
             lines.extend(end.map(|end| format!("expires: {end}")));

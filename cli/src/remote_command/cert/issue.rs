@@ -66,8 +66,8 @@ fn user_name(text: &str) -> Result<String, String> {
 
 /// Reads the public key of a signing request in PEM or DER.
 fn requested_key(path: &Path) -> Result<SubjectPublicKeyInfo, CommandError> {
-    let bytes = input::read(path, files::BYTES_MAX)?;
-    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
+    let file = input::read(path, files::BYTES_MAX)?;
+    let bytes = file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&file);
     let mut sections = Pem::iter_from_buffer(bytes).map_while(Result::ok);
     let section = sections.find(|section| section.label.ends_with("REQUEST"));
     let der = section.as_ref().map_or(bytes, |section| &section.contents);

@@ -251,9 +251,8 @@ fn renew_node(
             continue;
         };
 
-        let text = files::with_certificate(&input::read(path, files::BYTES_MAX)?, &der, &new);
-        let text =
-            text.ok_or_else(|| CommandError::file(path, "only a keystore in PEM can be renewed"))?;
+        let text = files::with_certificate(&input::read(path, files::BYTES_MAX)?, &der, &new)
+            .ok_or_else(|| CommandError::file(path, "only a keystore in PEM can be renewed"))?;
         files::replace(path, &text)?;
         written.push(Written::new(&new, path)?);
     }

@@ -83,9 +83,13 @@ fn wait(client: &Client, mut status: DrainStatus) -> Result<DrainStatus, Command
     let mut lines = ProgressLines::new();
     while status.state == DrainState::Draining {
         lines.show(|| {
-            let offline = status.offline.iter().copied();
-            let offline = offline.chain(status.fenced.then_some(node));
-            let offline: Vec<String> = offline.map(|id| id.to_string()).collect();
+            let offline: Vec<String> = status
+                .offline
+                .iter()
+                .copied()
+                .chain(status.fenced.then_some(node))
+                .map(|id| id.to_string())
+                .collect();
             let progress = progress(&status);
             let offline = output::list(&offline);
             format!("draining node {node}: {progress} offline_brokers={offline}")

@@ -53,8 +53,11 @@ impl HealthArguments {
             Verdict::Impaired => ("impaired", 4),
         };
         output::show(options, &health, |health| {
-            let reasons = health.reasons.iter().chain(&health.notes);
-            let reasons = reasons.map(|reason| format!("  {}", escape::line(reason)));
+            let reasons = health
+                .reasons
+                .iter()
+                .chain(&health.notes)
+                .map(|reason| format!("  {}", escape::line(reason)));
             std::iter::once(verdict.to_owned()).chain(reasons).collect()
         })?;
         Ok(ExitCode::from(code))

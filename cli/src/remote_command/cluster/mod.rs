@@ -131,11 +131,12 @@ fn shown(answer: &Value) -> String {
             }
         }
         Value::Object(values) => {
-            let longest = values.keys().map(String::len).max();
-            let width = longest
-                .filter(|_| output::has_tables())
-                .unwrap_or(0)
-                .max(20);
+            let longest = if output::has_tables() {
+                values.keys().map(String::len).max()
+            } else {
+                None
+            };
+            let width = longest.unwrap_or(0).max(20);
             for (name, value) in values {
                 let _ = writeln!(text, "{name:<width$} {}", line(value));
             }

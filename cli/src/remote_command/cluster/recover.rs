@@ -143,8 +143,9 @@ impl RecoverArguments {
             error => CommandError::rejected(error),
         })?;
 
-        let recovery = Recovery::open(env, &self.data_dir).await;
-        let recovery = recovery.map_err(CommandError::rejected)?;
+        let recovery = Recovery::open(env, &self.data_dir)
+            .await
+            .map_err(CommandError::rejected)?;
         let others: Vec<BrokerId> = self.survivors.iter().copied().map(BrokerId).collect();
         let plan = recovery.plan(&others).map_err(CommandError::rejected)?;
 

@@ -83,9 +83,13 @@ impl Action for DebugAction {
         let created_ms = u64::try_from(Env::real().wall_ms()).unwrap_or(0);
         let default = || PathBuf::from(format!("{ROOT}-{}.tar.gz", created_ms / 1000));
         let path = file.clone().unwrap_or_else(default);
-        let mut open = OpenOptions::new();
-        let out = open.write(true).create_new(true).mode(0o600).open(&path);
-        let out = out.map_err(|error| CommandError::file(&path, error))?;
+        let out = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)
+            .map_err(|error| CommandError::file(&path, error))?;
+
         let manifest = write(&client, &path, out, created_ms, *acls).inspect_err(|_| {
             // An incomplete archive is useless. Cleanup errors are ignored, so that the original
             // error is reported.
@@ -139,8 +143,9 @@ fn write(
     if has_acls {
         let acls: serde_json::Value = client.get("/acls")?;
         let text = escape::json(&serde_json::to_string_pretty(&acls)?) + "\n";
-        let added = archive.add(&format!("{ROOT}/acls.json"), text.as_bytes());
-        added.map_err(failed)?;
+        archive
+            .add(&format!("{ROOT}/acls.json"), text.as_bytes())
+            .map_err(failed)?;
     }
 
     'nodes: for node in std::iter::once(node_id).chain(others) {
@@ -161,8 +166,9 @@ fn write(
             };
 
             let name = format!("node-{node}/{name}");
-            let added = archive.add(&format!("{ROOT}/{name}"), content.text.as_bytes());
-            added.map_err(failed)?;
+            archive
+                .add(&format!("{ROOT}/{name}"), content.text.as_bytes())
+                .map_err(failed)?;
             if content.truncated {
                 manifest.truncated.push(name);
             }

@@ -44,7 +44,9 @@ pub(super) fn show(client_id: &str, options: &ConnectionOptions) -> Result<ExitC
     // Scripts test for a device by the exit code, which a stranger's failed login must not change.
     let is_unknown =
         described.device.session.is_none() && described.device.last_disconnect.is_none();
-    if let Some(verdict) = verdict.filter(|_| is_unknown && (options.json || !output::has_tables()))
+    if let Some(verdict) = verdict
+        && is_unknown
+        && (options.json || !output::has_tables())
     {
         output::warn(&verdict.text);
         return Err(CommandError::rejected(

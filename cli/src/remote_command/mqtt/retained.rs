@@ -133,8 +133,10 @@ fn show(topic: &str, is_raw: bool, options: &ConnectionOptions) -> Result<ExitCo
         return output::show(options, &message, message_lines);
     }
 
-    let payload = message.payload.into_bytes();
-    let payload = payload.ok_or_else(|| client.unexpected("invalid base64"))?;
+    let payload = message
+        .payload
+        .into_bytes()
+        .ok_or_else(|| client.unexpected("invalid base64"))?;
     listing::print(|out| out.write_all(&payload).map_err(CommandError::Output))
 }
 
@@ -167,8 +169,9 @@ fn delete(
     if confirmation.is_needed() {
         let message = confirm::figures(client.look_up::<Message>("/mqtt/retained/show", &body))?;
         let payload = message.and_then(|message| message.payload.into_bytes());
-        let size = payload.map(|bytes| format!(" ({})", output::counted(bytes.len(), "byte")));
-        let size = size.unwrap_or_default();
+        let size = payload
+            .map(|bytes| format!(" ({})", output::counted(bytes.len(), "byte")))
+            .unwrap_or_default();
         confirm::ask(&format!(
             "This deletes the retained message of {topic}{size}."
         ))?;

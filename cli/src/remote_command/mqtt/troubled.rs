@@ -60,8 +60,10 @@ fn summary_lines(summary: &TroubleSummary) -> Vec<String> {
             count.devices, count.complete
         )
     });
-    let waves = summary.waves.iter();
-    let waves = waves.map(|wave| format!("needs attention: {}", escape::line(&wave.text)));
+    let waves = summary
+        .waves
+        .iter()
+        .map(|wave| format!("needs attention: {}", escape::line(&wave.text)));
     counts.chain(waves).collect()
 }
 

@@ -116,10 +116,11 @@ fn find(
     referrer: &Path,
     directories: &mut [Directory<'_>],
 ) -> Result<Option<(PathBuf, SourceFile)>, CommandError> {
-    let bases = [parent(referrer)].into_iter();
-    let bases = bases.chain(directories.iter().map(|directory| directory.path));
-    let mut paths = bases.filter_map(|base| Some(base.join(missing.path.as_ref()?)));
-    let mut found = paths.find(|path| path.is_file());
+    let mut found = [parent(referrer)]
+        .into_iter()
+        .chain(directories.iter().map(|directory| directory.path))
+        .filter_map(|base| Some(base.join(missing.path.as_ref()?)))
+        .find(|path| path.is_file());
     for name in &missing.names {
         for directory in &mut *directories {
             if found.is_none() {
@@ -176,9 +177,8 @@ pub(super) fn add_references(
 
     let mut paths = vec![root.to_owned()];
     let mut advice = None;
-    while let Some(missing) = source
-        .missing_reference()
-        .filter(|_| paths.len() <= FILES_MAX)
+    while paths.len() <= FILES_MAX
+        && let Some(missing) = source.missing_reference()
     {
         let referrer = &paths[missing.referrer];
         let Some((path, file)) = find(&missing, source.format, referrer, &mut directories)? else {

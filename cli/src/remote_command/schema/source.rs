@@ -40,15 +40,20 @@ pub(crate) struct SourceArguments {
 }
 
 pub(super) fn read(path: &Path, name: String) -> Result<SourceFile, CommandError> {
-    let text = String::from_utf8(input::read(path, FILE_BYTES_MAX)?);
-    let text = text.map_err(|_| CommandError::file(path, "the file is not UTF-8"))?;
+    let text = String::from_utf8(input::read(path, FILE_BYTES_MAX)?)
+        .map_err(|_| CommandError::file(path, "the file is not UTF-8"))?;
     Ok(SourceFile { name, text })
 }
 
 impl SourceArguments {
     pub(crate) fn read(&self) -> Result<SchemaSource, CommandError> {
-        let files = self.file.as_deref().map(|root| self.files(root));
-        let files = files.transpose()?.into_iter().flatten();
+        let files = self
+            .file
+            .as_deref()
+            .map(|root| self.files(root))
+            .transpose()?
+            .into_iter()
+            .flatten();
         Ok(SchemaSource {
             files: files
                 .map(|SourceFile { name, text }| SchemaFile { name, text })

@@ -210,9 +210,11 @@ impl<'a> Planner<'a> {
 
     fn prune_users(&mut self) -> Result<(), CommandError> {
         let Self { file, cluster, .. } = *self;
-        let denies = cluster.acls.iter().chain(file.acls.keys());
         let denies = Vec::from_iter(
-            denies
+            cluster
+                .acls
+                .iter()
+                .chain(file.acls.keys())
                 .filter(|acl| acl.permission == Permission::Deny)
                 .map(Rule::from),
         );

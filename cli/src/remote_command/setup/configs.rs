@@ -72,8 +72,9 @@ impl Scope {
 
         let mut configs = Configs::new();
         for (key, node) in found {
-            let value = self.parse(&key, &node.texts(&key)?.join(","));
-            let value = value.map_err(|reason| mistake(node.line, format!("{key}: {reason}")))?;
+            let value = self
+                .parse(&key, &node.texts(&key)?.join(","))
+                .map_err(|reason| mistake(node.line, format!("{key}: {reason}")))?;
             if configs.insert(key.clone(), value).is_some() {
                 return Err(mistake(node.line, format!("`{key}` is given twice")));
             }

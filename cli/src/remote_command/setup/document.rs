@@ -41,19 +41,20 @@ pub(super) fn mistake(line: usize, text: impl Display) -> Mistake {
 
 /// Parses a file in UTF-8 or UTF-16. An error does not quote the file, which may hold a password.
 pub(super) fn parse(bytes: &[u8], budget: &mut MemoryBudget) -> Result<Node, Mistake> {
-    let text = decode_text(bytes).filter(|text| !text.contains('\0'));
-    let text = text.ok_or_else(|| {
-        let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-        let line = valid
-            .split('\0')
-            .take(1)
-            .flat_map(|text| text.split('\n'))
-            .count();
-        mistake(
-            line,
-            "the file is not UTF-8, or UTF-16 with a byte order mark: save it as UTF-8",
-        )
-    })?;
+    let text = decode_text(bytes)
+        .filter(|text| !text.contains('\0'))
+        .ok_or_else(|| {
+            let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+            let line = valid
+                .split('\0')
+                .take(1)
+                .flat_map(|text| text.split('\n'))
+                .count();
+            mistake(
+                line,
+                "the file is not UTF-8, or UTF-16 with a byte order mark: save it as UTF-8",
+            )
+        })?;
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
 
     // The bytes, the decoded text and the text with plain line ends exist side by side.
@@ -150,7 +151,9 @@ impl Fields {
     }
 
     pub(super) fn texts(&self, key: &str) -> Result<Vec<&str>, Mistake> {
-        (self.entries.get(key)).map_or_else(|| Ok(Vec::new()), |node| node.texts(key))
+        self.entries
+            .get(key)
+            .map_or_else(|| Ok(Vec::new()), |node| node.texts(key))
     }
 
     /// Takes the entries of `[key]`.

@@ -386,15 +386,19 @@ pub(super) fn run(options: &ConnectionOptions) -> Result<ExitCode, CommandError>
     let cluster = Cluster::fetch(&client)?;
     let stored = &cluster.stored;
 
-    let topics = stored.topics.iter();
-    let topics = topics.filter_map(|(name, stored)| Some((name, topic(&cluster, name, stored)?)));
+    let topics = stored
+        .topics
+        .iter()
+        .filter_map(|(name, stored)| Some((name, topic(&cluster, name, stored)?)));
     let routes = cluster.routes.iter().map(|route| Route {
         filter: route.pattern.filter(),
         topic: &route.topic,
         key: route.pattern.key_template(),
-        partitions: route
-            .partitions
-            .filter(|_| !stored.topics.contains_key(&route.topic)),
+        partitions: if stored.topics.contains_key(&route.topic) {
+            None
+        } else {
+            route.partitions
+        },
         from_now: route.from_now,
     });
     let users = cluster.users.iter().map(|(name, user)| {

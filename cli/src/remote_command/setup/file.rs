@@ -100,9 +100,10 @@ pub(super) fn respell_address(text: &mut String) {
 }
 
 fn partitions(text: &str) -> Result<i32, String> {
-    let count = text.parse().ok();
-    let count = count.filter(|count| (1..=PARTITIONS_PER_TOPIC_MAX).contains(count));
-    count.ok_or_else(|| format!("expected a number from 1 to {PARTITIONS_PER_TOPIC_MAX}"))
+    text.parse()
+        .ok()
+        .filter(|count| (1..=PARTITIONS_PER_TOPIC_MAX).contains(count))
+        .ok_or_else(|| format!("expected a number from 1 to {PARTITIONS_PER_TOPIC_MAX}"))
 }
 
 fn topic(node: Node) -> Result<Topic, Mistake> {
@@ -173,8 +174,8 @@ fn user(name: &str, node: Node, directory: &Path) -> Result<User, Mistake> {
         bootstrap_user: String::new(),
         ..SecurityConfig::default()
     };
-    let checked = unchecked.validated(&config);
-    let roles = checked
+    let roles = unchecked
+        .validated(&config)
         .map_err(|error| mistake(fields.line, error.message))?
         .roles;
 
@@ -213,8 +214,10 @@ fn resource(fields: &Fields) -> Result<(ResourceType, String), Mistake> {
 
     let text =
         "an ACL has exactly one of topic, mqtt, group, transactional_id, cluster and metrics";
-    let only = found.pop().filter(|_| found.is_empty());
-    only.ok_or_else(|| mistake(fields.line, text))
+    match found.pop() {
+        Some(only) if found.is_empty() => Ok(only),
+        _ => Err(mistake(fields.line, text)),
+    }
 }
 
 fn acls(node: Node, budget: &mut MemoryBudget) -> Result<Vec<Acl>, Mistake> {
@@ -313,8 +316,8 @@ fn quota(node: Node) -> Result<(QuotaEntity, Limits), Mistake> {
                 key,
                 value: Some(value),
             };
-            let checked = Quotas::validate(&change);
-            checked.map_err(|error| mistake(fields.line_of(name), error.message))?;
+            Quotas::validate(&change)
+                .map_err(|error| mistake(fields.line_of(name), error.message))?;
             limits.insert(key, value);
         }
     }
@@ -328,15 +331,16 @@ fn quota(node: Node) -> Result<(QuotaEntity, Limits), Mistake> {
 /// Reads a link as the flags of `link add`, so that the file has every option of that command.
 fn link(name: &str, node: Node) -> Result<AddLink, Mistake> {
     let command = LinkAction::augment_subcommands(clap::Command::new("link"));
-    let flags = command.find_subcommand("add").into_iter();
-    let flags = flags
+    let flags: BTreeMap<_, _> = command
+        .find_subcommand("add")
+        .into_iter()
         .flat_map(clap::Command::get_arguments)
         .filter_map(|flag| {
             let long = flag.get_long()?;
             let key = long.replace("remote-ca", "ca").replace('-', "_");
             Some((key, (long, flag.get_action().takes_values())))
-        });
-    let flags = BTreeMap::from_iter(flags);
+        })
+        .collect();
     let keys = Vec::from_iter(flags.keys().map(String::as_str));
     let fields = node.fields("[links.NAME]", &keys)?;
 
@@ -368,13 +372,15 @@ fn link(name: &str, node: Node) -> Result<AddLink, Mistake> {
         mistake(fields.line_of(&key.unwrap_or_default()), text)
     };
 
-    let matches = command.try_get_matches_from(words);
-    let action = matches.and_then(|matches| LinkAction::from_arg_matches(&matches));
-    let action = action.map_err(|error| located(error.to_string()))?;
+    let action = command
+        .try_get_matches_from(words)
+        .and_then(|matches| LinkAction::from_arg_matches(&matches))
+        .map_err(|error| located(error.to_string()))?;
     let LinkAction::Add { link, from, paused } = action else {
         unreachable!("the words begin with `link add`");
     };
-    (link.to_add(from, paused)).map_err(|error| located(error.to_string()))
+    link.to_add(from, paused)
+        .map_err(|error| located(error.to_string()))
 }
 
 /// Reads one version of a schema: embedded files, a file beside the set-up file, or a subject.
@@ -411,8 +417,9 @@ fn version(
         ));
     }
 
-    let source = arguments.read();
-    let mut source = source.map_err(|error| mistake(fields.line_of("file"), error))?;
+    let mut source = arguments
+        .read()
+        .map_err(|error| mistake(fields.line_of("file"), error))?;
     for file in embedded {
         let file = file.fields("[[files]]", &["name", "text"])?;
         source.files.push(SchemaFile {
@@ -510,8 +517,8 @@ fn named<T>(
 
 impl SetupFile {
     pub(super) fn read(path: &Path) -> Result<Self, CommandError> {
-        let bytes = input::read(path, FILE_BYTES_MAX);
-        let bytes = bytes.map_err(|error| CommandError::Usage(error.to_string()))?;
+        let bytes = input::read(path, FILE_BYTES_MAX)
+            .map_err(|error| CommandError::Usage(error.to_string()))?;
         Self::parse(path, &bytes, MemoryBudget::of_process()).map_err(|Mistake { line, text }| {
             CommandError::Usage(format!("{}:{line}: {text}", path.display()))
         })

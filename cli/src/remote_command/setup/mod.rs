@@ -154,8 +154,9 @@ pub(crate) async fn apply_with_links_paused(
 
     // The client blocks on a runtime of its own.
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    let started = std::thread::Builder::new().spawn(move || drop(sender.send(work())));
-    started.map_err(CommandError::Runtime)?;
+    std::thread::Builder::new()
+        .spawn(move || drop(sender.send(work())))
+        .map_err(CommandError::Runtime)?;
     receiver.await.map_err(CommandError::rejected)?
 }
 

@@ -125,8 +125,10 @@ pub(super) fn differences<V: PartialEq>(
             show(key, was)
         )),
     });
-    let reset = old.iter().filter(|(key, _)| !new.contains_key(*key));
-    let reset = reset.map(|(key, was)| format!("reset {key} (was {})", show(key, was)));
+    let reset = old
+        .iter()
+        .filter(|(key, _)| !new.contains_key(*key))
+        .map(|(key, was)| format!("reset {key} (was {})", show(key, was)));
     set.chain(reset).collect()
 }
 
@@ -322,7 +324,9 @@ impl Planner<'_> {
             if old == item {
                 continue;
             }
-            if let Some(EntityName::Named(user)) = entity.user.as_ref().filter(|_| old.is_empty()) {
+            if old.is_empty()
+                && let Some(EntityName::Named(user)) = &entity.user
+            {
                 spelling::check_quota_user(user).map_err(|error| self.invalid(*line, error))?;
             }
 
@@ -393,8 +397,10 @@ impl Planner<'_> {
         let Listed { line, item } = &file.links[name];
         let stored = cluster.stored.links.get(name);
         let spec = &item.options;
-        let old = stored.map(|link| link_options(&link.options)).transpose()?;
-        let old = old.unwrap_or_default();
+        let old = stored
+            .map(|link| link_options(&link.options))
+            .transpose()?
+            .unwrap_or_default();
         let new = link_options(spec)?;
         let was_paused = stored.is_some_and(|link| link.paused);
         if old == new && was_paused == item.paused {

@@ -69,11 +69,14 @@ impl Route {
     /// Returns the key template with the wildcards' positions for their names.
     fn key(&self) -> Option<String> {
         self.pattern.key_template()?;
-        let levels = self.filter().split('/').enumerate();
-        let levels = levels.map(|(index, level)| match level {
-            "+" | "#" => format!("{{{index}}}"),
-            text => text.to_owned(),
-        });
+        let levels = self
+            .filter()
+            .split('/')
+            .enumerate()
+            .map(|(index, level)| match level {
+                "+" | "#" => format!("{{{index}}}"),
+                text => text.to_owned(),
+            });
         Some(
             self.pattern
                 .key(&Vec::from_iter(levels).join("/"))
@@ -291,13 +294,11 @@ impl Planner<'_> {
         let own = BTreeSet::from([old.topic.clone(), new.topic.clone()]);
         let others = BTreeSet::from_iter(others.difference(&own).cloned());
 
-        let listed = self
-            .file
-            .acls
-            .keys()
-            .filter(|_| self.cluster.has_security());
-        let mut acls = self.cluster.acls.iter().chain(listed);
-        let widening = acls.find(|acl| match acl.permission {
+        let mut acls: Vec<_> = self.cluster.acls.iter().collect();
+        if self.cluster.has_security() {
+            acls.extend(self.file.acls.keys());
+        }
+        let widening = acls.into_iter().find(|acl| match acl.permission {
             _ if acl.name == "*" => false,
             Permission::Allow => names_one_of(acl, &others),
             Permission::Deny => names_one_of(acl, &own),

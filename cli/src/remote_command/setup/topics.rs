@@ -29,8 +29,12 @@ const ALTER_TOPIC: &str = "/api/v1/topics/alter";
 
 /// Describes the records that a topic can lose when its values change from `old` to `new`.
 fn loss(old: &TopicConfig, new: &TopicConfig) -> Option<String> {
-    let mut keys = topic_keys().iter().filter(|_| old != new);
-    let loss = keys
+    if old == new {
+        return None;
+    }
+
+    let loss = topic_keys()
+        .iter()
         .find_map(|key| config_loss(key.name, &old.value_of(key.name)?, &new.value_of(key.name)?));
     let compacts_sooner = new.cleanup.compact
         && (new.min_compaction_lag_ms < old.min_compaction_lag_ms
@@ -198,11 +202,14 @@ impl Planner<'_> {
             request.has_dry_run = true;
         }
 
-        let defaults = stored.nodes.iter().map(|node| Defaults {
-            old: defaults_of(node, &stored.configs),
-            new: defaults_of(node, &after),
-        });
-        defaults.collect()
+        stored
+            .nodes
+            .iter()
+            .map(|node| Defaults {
+                old: defaults_of(node, &stored.configs),
+                new: defaults_of(node, &after),
+            })
+            .collect()
     }
 
     /// Plans the topics, and returns those whose access from MQTT changes.
@@ -212,8 +219,9 @@ impl Planner<'_> {
         let mut moved = Moved::default();
         for (name, topic) in stored {
             let listed = file.topics.get(name);
-            let edit = listed.map(|listed| Edit::new(self.cluster, topic, &listed.item, nodes));
-            let edit = edit.unwrap_or_default();
+            let edit = listed
+                .map(|listed| Edit::new(self.cluster, topic, &listed.item, nodes))
+                .unwrap_or_default();
             match listed {
                 Some(listed) => self.stored_topic(name, topic, listed, &edit)?,
                 None if topic.origin == TopicOrigin::Admin => drop(self.prunes(Kind::Topics, name)),

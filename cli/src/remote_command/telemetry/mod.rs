@@ -90,7 +90,7 @@ impl Reading {
         };
         query[start] = json!(place);
         let is_first_pass = query["until"].is_null();
-        if let Some(to) = self.to.filter(|_| is_first_pass) {
+        if is_first_pass && let Some(to) = self.to {
             origin::set_end(&mut query, self.from, to)?;
         }
 
@@ -120,7 +120,8 @@ impl Reading {
 
             let has_enough = each(page.items, &mut query)?.is_break();
             if is_first_pass
-                && let Some(condition) = condition.as_ref().filter(|_| has_enough || !page.more)
+                && (has_enough || !page.more)
+                && let Some(condition) = &condition
             {
                 condition.warn_of_absent_fields();
             }

@@ -91,8 +91,13 @@ impl Series {
     /// which a step of 2^62 ms or more reaches for any timestamps.
     fn coarsen(&mut self, points_max: usize) {
         while self.points.len() > points_max {
-            let mut round = ROUND_STEPS_MS.into_iter().filter(|_| self.is_round);
-            let next = round.find(|step_ms| *step_ms > self.step_ms);
+            let next = if self.is_round {
+                ROUND_STEPS_MS
+                    .into_iter()
+                    .find(|step_ms| *step_ms > self.step_ms)
+            } else {
+                None
+            };
             self.step_ms = next.unwrap_or_else(|| self.step_ms.saturating_mul(2));
             for point in std::mem::take(&mut self.points).into_values() {
                 self.add(point);

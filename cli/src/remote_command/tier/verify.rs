@@ -44,8 +44,10 @@ enum Line<'a> {
 }
 
 fn lines(report: &Report) -> Vec<Line<'_>> {
-    let damage = report.damage.iter();
-    let damage = damage.map(|(key, problem)| Line::Damage { key, problem });
+    let damage = report
+        .damage
+        .iter()
+        .map(|(key, problem)| Line::Damage { key, problem });
     let orphans = report.orphans.iter().map(|key| Line::Orphan { key });
     let summary = Line::Summary {
         partitions: report.progress.partitions,
@@ -112,8 +114,8 @@ impl VerifyArguments {
 
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
-            .build();
-        let runtime = runtime.map_err(CommandError::Runtime)?;
+            .build()
+            .map_err(CommandError::Runtime)?;
         let verified = runtime.block_on(Box::pin(verify(config)));
         let report = verified.map_err(|reason| CommandError::Unreachable {
             node: "the store".to_owned(),

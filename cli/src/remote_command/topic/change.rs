@@ -142,8 +142,10 @@ impl AlterArguments {
 
         let client = Client::new(options)?;
         let path = "/api/v1/topics/alter";
-        let altered = self.edit.send(&client, path, &body, &self.confirmation);
-        let altered = altered.map_err(|error| hints::for_topic_keys(error, self.edit.keys()))?;
+        let altered = self
+            .edit
+            .send(&client, path, &body, &self.confirmation)
+            .map_err(|error| hints::for_topic_keys(error, self.edit.keys()))?;
         show_altered(options, &altered)
     }
 }
@@ -188,8 +190,10 @@ impl TrimArguments {
                 confirm::ask(&self.loss(&planned))?;
             }
             // Records that arrive while the person answers must not be deleted.
-            let partitions = planned.partitions.iter();
-            let starts = partitions.map(|one| (one.partition, one.start_offset));
+            let starts = planned
+                .partitions
+                .iter()
+                .map(|one| (one.partition, one.start_offset));
             at_most = Some(starts.collect());
         }
 
@@ -200,8 +204,10 @@ impl TrimArguments {
     fn loss(&self, planned: &RecordsDeleted) -> String {
         let records = output::counted(record_count(planned), "record");
         let topic = escape::value(&self.topic);
-        let partition = self.partition.map(|index| format!(" in partition {index}"));
-        let partition = partition.unwrap_or_default();
+        let partition = self
+            .partition
+            .map(|index| format!(" in partition {index}"))
+            .unwrap_or_default();
         let end = match self.before {
             Origin::Offset(offset) => format!("before offset {offset}"),
             Origin::TimeMs(time_ms) => format!("before {}", listing::time(Some(time_ms))),

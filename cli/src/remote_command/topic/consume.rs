@@ -177,7 +177,9 @@ impl ConsumeArguments {
             out.flush().map_err(CommandError::Output)?;
 
             let problem = describe(&page.unavailable);
-            if let Some(problem) = problem.as_ref().filter(|_| problem != reported) {
+            if problem != reported
+                && let Some(problem) = &problem
+            {
                 output::warn(problem);
             }
             reported = problem;

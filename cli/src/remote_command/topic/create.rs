@@ -42,9 +42,10 @@ struct CreateOutcome<'a> {
 /// Rewrites Kafka's `--config KEY=VALUE` to `--topic-config` in `topic create`, because clap would
 /// read `--config` as the connection option that names a file. `hoist_command` must run first.
 pub(crate) fn rename_topic_configs(mut arguments: Vec<OsString>) -> Vec<OsString> {
-    let is_topic = arguments.get(1).is_some_and(|command| command == "topic");
-    let action = arguments.iter().position(|word| word == "create");
-    let Some(action) = action.filter(|_| is_topic) else {
+    if arguments.get(1).is_none_or(|command| command != "topic") {
+        return arguments;
+    }
+    let Some(action) = arguments.iter().position(|word| word == "create") else {
         return arguments;
     };
 

@@ -51,8 +51,11 @@ impl DeleteArguments {
         if self.confirmation.is_needed() {
             let topic = self.deletable(&client)?;
             let records = records(&topic);
-            let size = topic.size_bytes.map(units::readable_size);
-            let size = size.map(|size| format!(" ({size})")).unwrap_or_default();
+            let size = topic
+                .size_bytes
+                .map(units::readable_size)
+                .map(|size| format!(" ({size})"))
+                .unwrap_or_default();
             confirm::ask(&format!("This deletes topic {name} with {records}{size}."))?;
         }
 

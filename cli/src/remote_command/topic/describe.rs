@@ -64,8 +64,10 @@ fn config_line(config: &Config) -> String {
     let name = escape::value(&config.name);
     let source = escape::value(&config.source);
     // Scripts get the plain number.
-    let display = config.display.as_deref().filter(|_| output::has_tables());
-    let value = optional(display.or(config.value.as_deref()));
+    let value = optional(match config.display.as_deref() {
+        Some(display) if output::has_tables() => Some(display),
+        _ => config.value.as_deref(),
+    });
     format!("  config={name} value={value} source={source}")
 }
 

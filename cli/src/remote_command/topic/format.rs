@@ -105,7 +105,9 @@ fn readable(record: &Record, is_mqtt: bool) -> String {
         notes.push(format!("partition={}", record.partition));
         notes.push(format!("offset={}", record.offset));
         // The key and the headers of an MQTT publish are derived by the broker.
-        if let Some(kafka) = record.kafka.as_ref().filter(|_| record.source == "kafka") {
+        if record.source == "kafka"
+            && let Some(kafka) = &record.kafka
+        {
             notes.extend(kafka.key.as_ref().map(|key| pair("key", Some(key))));
             if kafka.header_count > 0 {
                 notes.push(format!("headers={}", kafka.header_count));
@@ -228,9 +230,9 @@ impl Values<'_> {
 
         let mut bytes = Vec::new();
         if let Some(separator) = self.key_separator {
-            bytes = match record.mqtt.filter(|_| self.is_mqtt) {
-                Some(mqtt) => self.bytes(Binary::Text(mqtt.topic))?,
-                None => whole(record.kafka.and_then(|kafka| kafka.key))?,
+            bytes = match record.mqtt {
+                Some(mqtt) if self.is_mqtt => self.bytes(Binary::Text(mqtt.topic))?,
+                _ => whole(record.kafka.and_then(|kafka| kafka.key))?,
             };
             bytes.extend(separator);
         }

@@ -34,9 +34,10 @@ pub(super) struct LastRecords {
 
 /// Parses the value of `--last` for clap.
 pub(super) fn parse_count(text: &str) -> Result<usize, String> {
-    let count = text.parse::<usize>().ok();
-    let count = count.filter(|count| (1..=RECORDS_MAX).contains(count));
-    count.ok_or_else(|| format!("expected a number of records from 1 to {RECORDS_MAX}"))
+    text.parse::<usize>()
+        .ok()
+        .filter(|count| (1..=RECORDS_MAX).contains(count))
+        .ok_or_else(|| format!("expected a number of records from 1 to {RECORDS_MAX}"))
 }
 
 /// Parses the value of `--from` for clap.

@@ -116,9 +116,12 @@ impl GroupPlan {
     /// Returns the node that disconnects clients next, with the node to which each is referred.
     /// Returns `None` if no client is to move at present.
     pub(super) fn next_move(&self) -> Option<(i32, Vec<i32>)> {
-        let sources = self.nodes.iter().zip(self.excess());
-        let sources = sources.filter(|(node, excess)| *excess > 0 && !node.is_exhausted);
-        let (source, excess) = sources.max_by_key(|(_, excess)| *excess)?;
+        let (source, excess) = self
+            .nodes
+            .iter()
+            .zip(self.excess())
+            .filter(|(node, excess)| *excess > 0 && !node.is_exhausted)
+            .max_by_key(|(_, excess)| *excess)?;
         if self.is_futile() {
             return None;
         }
