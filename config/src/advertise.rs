@@ -40,6 +40,7 @@ impl Loader {
             self.config.kafka_advertise = Some(advertised);
             self.inherit_place("kafka.advertise", "kafka.listen");
         }
+
         for (name, listen) in named.split(',').filter_map(|item| item.split_once("://")) {
             let name = name.trim().to_ascii_lowercase();
             let all = &mut self.config.kafka_advertised_listeners.0;
@@ -48,6 +49,7 @@ impl Loader {
                 self.inherit_place("kafka.advertised.listeners", "kafka.listeners");
             }
         }
+
         self.imply_cluster(&cluster);
     }
 
@@ -56,6 +58,7 @@ impl Loader {
         let Some((listen, (host, port))) = cluster.listen.zip(split(written)) else {
             return;
         };
+
         if cluster.advertise.is_none() && !matches!(host, Host::Ip(_)) {
             // A seed must advertise exactly the address that the seed list contains.
             let is_own = |seed: &&String| {
@@ -65,6 +68,7 @@ impl Loader {
                     || **seed == listen.to_string()
                     || (host == Host::Any && is_local)
             };
+
             let own = cluster.seeds.iter().find(is_own).cloned();
             let advertised = own.or_else(|| Some(implied(written)?.to_string()));
             if advertised.is_some() {
@@ -72,6 +76,7 @@ impl Loader {
                 self.inherit_place("cluster.advertise", "cluster.listen");
             }
         }
+
         // Kafka's sample files listen on all interfaces and advertise localhost. No other machine
         // could use such a listener, so loopback is enough.
         let cluster = &mut self.config.cluster;

@@ -288,11 +288,13 @@ impl Config {
         let id_override = &listener.client_id_override;
         own.security.mqtt_client_id_override.clone_from(id_override);
         own.mqtt.proxy_trusted.clone_from(&listener.proxy_trusted);
+
         let mut all = Vec::new();
         for &(key, has_effect) in MQTT_LISTENER_KEYS {
             if !has_effect(listener) || (key == ALLOW_ANONYMOUS && !self.security.enable) {
                 continue;
             }
+
             let mut setting = ComparedSetting::of(&own, key);
             if key == ALLOW_ANONYMOUS && admits_anonymous_mqtt(listener) {
                 setting.admits_anonymous = Some("mqtt");
@@ -309,11 +311,13 @@ impl Config {
             }
             all.push(setting);
         }
+
         if let Some(name) = &listener.name {
             let name = format!("{MQTT_LISTENERS_PREFIX}{name}.transport");
             let transport = listener.transport.show();
             all.push(ComparedSetting::new(name, "mqtt.listen", transport));
         }
+
         all
     }
 }

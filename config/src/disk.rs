@@ -15,6 +15,7 @@ impl Config {
         let fits_journals =
             is_default("mainstem.journal.total.bytes") && is_default("mainstem.journal.bytes");
         let fits_reserve = is_default("mainstem.low.space.bytes");
+
         let storage = &mut self.storage;
         if fits_journals {
             storage.journal_total_bytes_max =

@@ -64,6 +64,7 @@ pub(crate) fn read(path: &Path, contents: &str) -> Document {
     let is_toml = path
         .extension()
         .is_some_and(|extension| extension == "toml");
+
     if errors.is_empty() {
         reader.table(table.get_ref(), "", 0);
     } else if is_properties(path) || (!is_toml && properties::looks_like(contents)) {
@@ -73,22 +74,26 @@ pub(crate) fn read(path: &Path, contents: &str) -> Document {
         // may be misleading.
         (reader.contents, reader.first_line) = (contents, 1);
         reader.document = Document::default();
+
         let line_of = |error: &toml::de::Error| {
             let span = error.span();
             span.map_or(broken.line, |span| reader.line_of(span.start))
         };
         let mut errors: Vec<_> = errors.iter().map(|error| (line_of(error), error)).collect();
+
         // Only the first real error is kept. The others may merely concern names that are both a
         // value and a table.
         let first = errors.iter().map(|(line, _)| *line);
         if let Some(first) = first.filter(|line| *line >= broken.line).min() {
             errors.retain(|(line, _)| *line == first);
         }
+
         for (line, error) in errors {
             let key = if line == broken.line { &broken.key } else { "" };
             reader.fail(line, key, syntax_problem(error));
         }
     }
+
     let mut document = reader.document;
     document.entries.sort_by_key(|entry| entry.line);
     document
@@ -146,6 +151,7 @@ impl TomlReader<'_> {
                 line,
                 key: assigned_key(&prefix, rest).unwrap_or_default(),
             })?;
+
             (self.contents, rest) = rest.split_at(end);
             if self.contents.trim_start().starts_with('[') {
                 prefix = prefix_of(table.get_ref()).ok_or(BrokenStatement {
@@ -157,6 +163,7 @@ impl TomlReader<'_> {
             }
             self.first_line = self.line_of(end);
         }
+
         Ok(())
     }
 
@@ -194,6 +201,7 @@ impl TomlReader<'_> {
             .then_some(ConfigKind::List);
         let kind = known.map(|key| key.kind).or(of_listener).or_else(of_kafka);
         let allowed = known.map(|key| key.allowed);
+
         match text_of(value.get_ref(), kind) {
             Some(text) => self.document.entries.push(Entry { key, text, line }),
             None => {

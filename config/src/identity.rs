@@ -35,6 +35,7 @@ pub(crate) fn override_problem(config: &Config, template: Option<&str>) -> Optio
     if !config.security.enable {
         return Some(Problem::Needs(SECURITY));
     }
+
     let listeners = config.mqtt_listeners();
     let mut others = listeners
         .iter()

@@ -121,9 +121,11 @@ pub fn load_in_detail(sources: Sources) -> Loaded {
     for (key, value) in &sources.flags {
         loader.set(key.trim(), value, Place::CommandLine);
     }
+
     if let Some(source) = &sources.file {
         loader.complete_import(source);
     }
+
     let image = ImageStart::of(&sources.env);
     if image == Some(ImageStart::Entrypoint) && !is_file_secured {
         loader.open_image_listeners();
@@ -132,15 +134,19 @@ pub fn load_in_detail(sources: Sources) -> Loaded {
     if let Some(start) = image {
         loader.advertise_image(start, is_file_secured);
     }
+
     loader.imply_advertised();
     loader.imply_s3_region(&sources.env);
+
     let home = sources.env.iter().find(|(name, _)| name == HOME);
     let home = Path::new(home.map_or("", |(_, home)| home));
     loader.expand_paths(home);
     loader.resolve_listeners(home);
+
     if image == Some(ImageStart::Entrypoint) {
         loader.warn_of_loopback();
     }
+
     loader.finish()
 }
 
@@ -161,6 +167,7 @@ impl Loader {
     fn file(&mut self, source: &FileSource) {
         let document = file::read(&source.path, &source.contents);
         self.errors.extend(document.errors);
+
         let place = |line| Place::File {
             path: source.path.clone(),
             line,
@@ -184,6 +191,7 @@ impl Loader {
                 self.set(key, text, place(*line));
             }
         }
+
         self.errors.sort_by_key(|error| error.place.line());
     }
 
@@ -201,12 +209,14 @@ impl Loader {
         {
             return;
         }
+
         // The import has copied `max_queued_messages`, whose default is 1,000 and whose 0 is no limit.
         let count = match mqtt.backlog_messages_max {
             0 if !self.places.contains_key("mqtt.max.backlog.messages") => 1000,
             count @ 1..1_000_000 => count,
             _ => 1_000_000,
         };
+
         let note = format!(
             "in a file imported from Mosquitto, this implies {KEY} = {count}; set that key, to 0 if \
              the time alone is to count"
@@ -326,18 +336,21 @@ impl Loader {
             self.config.topic.take_kafka_interval();
             self.inherit_place(INTERVAL_KEY, KAFKA_INTERVAL_KEY);
         }
+
         if !log_level::has_default(&self.config.log_level) {
             let key = "mainstem.log.level";
             let note =
                 "other modules log nothing, not even errors; begin with `info,` to keep them";
             self.warn(key, self.place_of(key), Problem::Other(note.to_owned()));
         }
+
         for (key, problem) in check::contradictions(&self.config) {
             self.fail(key, self.place_of(key), problem);
         }
         for (key, problem) in check::security_warnings(&self.config) {
             self.warn(key, self.place_of(key), problem);
         }
+
         self.warnings
             .sort_by_key(|warning| (warning.place.layer(), warning.place.line()));
         Loaded {

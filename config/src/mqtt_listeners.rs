@@ -149,6 +149,7 @@ fn inherited(node: &Config, settings: &ListenerSettings) -> Config {
         .security
         .mqtt_client_id_override
         .clone_from(id_override);
+
     let own = &mut config.tls;
     let node = node.tls.clone();
     // A listener with pre-shared keys inherits no certificate, because a certificate would admit
@@ -159,10 +160,12 @@ fn inherited(node: &Config, settings: &ListenerSettings) -> Config {
         own.key = node.key;
         own.key_password = node.key_password;
     }
+
     own.truststore = node.truststore;
     own.truststore_password = node.truststore_password;
     own.crl = node.crl;
     own.principal_mapping_rules = node.principal_mapping_rules;
+
     config
 }
 
@@ -301,6 +304,7 @@ impl Loader {
         if !settings.contains_key("listen") {
             return other("listen", "a listener needs an address");
         }
+
         let word = settings
             .get(TRANSPORT)
             .map_or("tcp", |(word, _)| word.as_str());
@@ -313,6 +317,7 @@ impl Loader {
         {
             return other(setting, "needs the transport tls or wss");
         }
+
         // An empty address turns the listener off.
         let Some(address) = own.mqtt_listen else {
             return Vec::new();
@@ -326,6 +331,7 @@ impl Loader {
             Some("true") => return other(IPV6_ONLY, "needs an IPv6 address"),
             Some(_) => return other(IPV6_ONLY, "expected true or false"),
         };
+
         let has_set_limit =
             settings.contains_key("max.connections") || self.places.contains_key(CONNECTIONS_KEY);
         let mut listener = MqttListener {
@@ -334,12 +340,14 @@ impl Loader {
             has_default_limit: !has_set_limit,
             ..MqttListener::of(own, address, transport)
         };
+
         // The node's list of proxies is inherited, because without a list any client could claim
         // any address.
         if listener.proxy_protocol && !settings.contains_key("proxy.trusted.addresses") {
             let trusted = &self.config.mqtt.proxy_trusted;
             listener.proxy_trusted.clone_from(trusted);
         }
+
         if self.config.tls.mqtt_client_auth == ClientAuth::Required
             && transport.has_tls()
             && !settings.contains_key("client.auth")
@@ -349,6 +357,7 @@ impl Loader {
                        set required, requested or none";
             return other("client.auth", why);
         }
+
         let problems = check::of_named_listener(&self.config, &listener);
         self.config.named_mqtt_listeners.push(listener);
         problems

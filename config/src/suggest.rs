@@ -13,14 +13,17 @@ pub(crate) fn nearest(name: &str) -> Option<&'static str> {
     if name.is_empty() || name.len() > SUGGESTION_BYTES_MAX {
         return None;
     }
+
     let name = &name.to_ascii_lowercase().replace(['_', '-'], ".");
     if let Some(synonym) = crate::topic::topic_key(name).and_then(|key| key.broker_synonym) {
         return Some(synonym);
     }
+
     let names = || broker_keys().iter().map(|key| key.name);
     if let Some(key) = names().find(|key| key == name) {
         return Some(key);
     }
+
     let tail = format!(".{name}");
     names().find(|key| key.ends_with(&tail)).or_else(|| {
         // Environment variables omit the `mainstem.` prefix, so the distance is also measured

@@ -176,6 +176,7 @@ impl Setting for TierUrl {
         if let Some(path) = text.strip_prefix("file://") {
             return path.starts_with('/').then(|| Self::Directory(path.into()));
         }
+
         let rest = text.strip_prefix("s3://")?;
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));

@@ -82,6 +82,7 @@ impl Unit {
             Self::Time(ms) => i128::from(ms),
             _ => 1,
         };
+
         let mut total: i128 = 0;
         for term in &terms {
             let factor = match (self, term.unit) {
@@ -93,6 +94,7 @@ impl Unit {
                 (Self::Percent, "%") => 1,
                 (Self::Percent | Self::Count, _) => return Ok(None),
             };
+
             let scaled = term.digits * factor;
             // A fraction without a unit is rejected, because `1.000` means a thousand in much of
             // the world.
@@ -104,6 +106,7 @@ impl Unit {
             }
             total += scaled / term.divisor;
         }
+
         if total % per != 0 {
             return Err("expected a whole number of the key's own unit");
         }
@@ -129,6 +132,7 @@ fn terms(text: &str) -> Option<Vec<Term<'_>>> {
     /// sums.
     const DIGITS_MAX: usize = 20;
     const TERMS_MAX: usize = 6;
+
     let mut terms = Vec::new();
     let mut rest = text;
     while !rest.is_empty() {
@@ -138,6 +142,7 @@ fn terms(text: &str) -> Option<Vec<Term<'_>>> {
         if number.len() > DIGITS_MAX || terms.len() == TERMS_MAX {
             return None;
         }
+
         let (whole, fraction) = number.split_once('.').unwrap_or((&number, ""));
         let after = after.trim_start();
         rest = after.trim_start_matches(|c: char| c.is_ascii_alphabetic() || "%/".contains(c));
@@ -148,6 +153,7 @@ fn terms(text: &str) -> Option<Vec<Term<'_>>> {
         });
         rest = rest.trim_start();
     }
+
     (!terms.is_empty()).then_some(terms)
 }
 
@@ -173,6 +179,7 @@ fn bytes(unit: &str) -> Option<i128> {
     if matches!(unit, "b" | "byte" | "bytes") {
         return Some(1);
     }
+
     let (prefix, rest) = unit.split_at_checked(1)?;
     let power = u32::try_from("kmgt".find(prefix)?).ok()? + 1;
     match rest {

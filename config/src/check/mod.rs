@@ -32,6 +32,7 @@ pub(crate) fn contradictions(config: &Config) -> Vec<(&'static str, Problem)> {
     if config.cluster.roles.serves_clients() {
         check_advertised(config, &mut fail);
     }
+
     let listeners = listeners(config);
     check_addresses(config, &listeners, &mut fail);
     check_proxies(config, &mut fail);
@@ -39,8 +40,10 @@ pub(crate) fn contradictions(config: &Config) -> Vec<(&'static str, Problem)> {
     if let Some(problem) = mount_point::lacks_users(config, config.mqtt.mount_point.as_deref()) {
         fail(mount_point::KEY, problem);
     }
+
     security::check(config, &listeners, &mut fail);
     tier::check(config, &mut fail);
+
     for (key, value, other, bound) in bounds(config).into_iter().chain(group_bounds(config)) {
         if value > bound {
             fail(
@@ -53,6 +56,7 @@ pub(crate) fn contradictions(config: &Config) -> Vec<(&'static str, Problem)> {
             );
         }
     }
+
     found
 }
 
@@ -126,6 +130,7 @@ fn check_addresses(
             fail(key, Problem::Exposed { address, missing });
         }
     }
+
     let mut all: Vec<_> = listeners.iter().map(|one| (one.key, one.address)).collect();
     // The inter-node listener is checked only for collisions, because the cluster secret protects
     // that listener.
@@ -135,6 +140,7 @@ fn check_addresses(
             .listen_address()
             .map(|address| ("cluster.listen", address)),
     );
+
     for (index, &(key, address)) in all.iter().enumerate() {
         let mut earlier = all.iter().take(index);
         if let Some((other, _)) = earlier.find(|(_, other)| collide(other, &address)) {
@@ -183,6 +189,7 @@ fn check_advertised(config: &Config, fail: &mut impl FnMut(&'static str, Problem
             fail(listener, Problem::NotAdvertisable { key, address });
         }
     };
+
     let is_advertised = config.kafka_advertise.is_some();
     if let Some(address) = config.kafka_listen {
         check("kafka.listen", address, "kafka.advertise", is_advertised);
@@ -196,6 +203,7 @@ fn check_advertised(config: &Config, fail: &mut impl FnMut(&'static str, Problem
             advertised.contains_key(name),
         );
     }
+
     let listeners = &config.kafka_listeners.0;
     for name in advertised
         .keys()
@@ -212,6 +220,7 @@ fn check_cluster(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) 
         let needs = "cluster.seeds on a gateway, which only joins an existing cluster";
         fail("process.roles", Problem::Needs(needs));
     }
+
     let Some(listen) = cluster.listen_address() else {
         if cluster.advertise.is_some() {
             fail("cluster.advertise", Problem::NotListening);
@@ -221,9 +230,11 @@ fn check_cluster(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) 
         }
         return;
     };
+
     if cluster.advertise.is_none() && listen.ip().is_unspecified() {
         fail("cluster.listen", Problem::NotReachable { address: listen });
     }
+
     if cluster.secret.bytes().is_some() {
         return;
     }
@@ -235,6 +246,7 @@ fn check_cluster(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) 
         let needs = "cluster.secret, which authenticates the TLS connections between nodes";
         return fail("cluster.tls", Problem::Needs(needs));
     }
+
     let addresses = [("cluster.listen", listen.to_string())]
         .into_iter()
         .chain(

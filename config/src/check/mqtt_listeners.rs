@@ -19,6 +19,7 @@ pub(crate) fn of_named_listener(
     if !config.cluster.roles.serves_clients() {
         return found;
     }
+
     let address = listener.address;
     let tls = &listener.tls;
     let has_tls = listener.transport.has_tls();
@@ -31,6 +32,7 @@ pub(crate) fn of_named_listener(
     if let Some(missing) = missing.filter(|_| !config.insecure && !is_loopback(&address)) {
         found.push(("listen", Problem::Exposed { address, missing }));
     }
+
     let mut taken: Vec<_> = listeners(config)
         .iter()
         .map(|one| (one.key, one.address))
@@ -45,12 +47,15 @@ pub(crate) fn of_named_listener(
     let named = named.filter(|one| !one.is_ipv6_only || address.is_ipv6());
     taken.extend(named.map(|one| ("mqtt.listeners", one.address)));
     taken.retain(|(_, other)| !listener.is_ipv6_only || other.is_ipv6());
+
     if let Some(&(other, _)) = taken.iter().find(|(_, other)| collide(other, &address)) {
         found.push(("listen", Problem::SameAddress { address, other }));
     }
+
     if has_tls && tls.keystore.is_none() && tls.mqtt_psk_file.is_none() {
         found.push(("listen", Problem::NoKeystore { address }));
     }
+
     if listener.mount_point != config.mqtt.mount_point {
         let problem = mount_point::lacks_users(config, listener.mount_point.as_deref());
         found.extend(problem.map(|problem| ("mount.point", problem)));
@@ -61,6 +66,7 @@ pub(crate) fn of_named_listener(
     }
     let problem = identity::proxy_problem(config, listener);
     found.extend(problem.map(|problem| ("proxy.identity", problem)));
+
     let is_rustls = tls.mqtt_provider == TlsProvider::Rustls;
     let needs = [
         (
@@ -94,10 +100,12 @@ pub(crate) fn of_named_listener(
             "the provider openssl",
         ),
     ];
+
     for (setting, is_lacking, what) in needs {
         if is_lacking {
             found.push((setting, Problem::Needs(what)));
         }
     }
+
     found
 }

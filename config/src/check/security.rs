@@ -47,6 +47,7 @@ pub(super) fn check(
 pub(crate) fn security_warnings(config: &Config) -> Vec<(&'static str, Problem)> {
     let mut found = Vec::new();
     let mut ignored = |key, why: &str| found.push((key, Problem::Ignored(why.to_owned())));
+
     if !config.security.enable {
         let is_set =
             |key: &&str| broker_key(key).is_some_and(|key| (key.get)(config) != key.default);
@@ -57,6 +58,7 @@ pub(crate) fn security_warnings(config: &Config) -> Vec<(&'static str, Problem)>
             );
         }
     }
+
     if config.security.http_url.is_none() {
         let of_service = |key: &&BrokerKey| key.name.starts_with("mainstem.auth.http.");
         let keys = broker_keys().iter().filter(of_service);
@@ -64,6 +66,7 @@ pub(crate) fn security_warnings(config: &Config) -> Vec<(&'static str, Problem)>
             ignored(key.name, "mainstem.auth.http.url is not set");
         }
     }
+
     let tls = &config.tls;
     let serves_clients = config.cluster.roles.serves_clients();
     let has_ssl = kafka_listeners(config)
@@ -74,6 +77,7 @@ pub(crate) fn security_warnings(config: &Config) -> Vec<(&'static str, Problem)>
             "it applies to Kafka listeners with the protocol SSL, and there is none",
         );
     }
+
     let has_mqtt_tls = tls.mqtt_listen.or(tls.mqtt_wss_listen).is_some();
     if serves_clients && tls.mqtt_client_auth != ClientAuth::None && !has_mqtt_tls {
         ignored(
@@ -81,11 +85,13 @@ pub(crate) fn security_warnings(config: &Config) -> Vec<(&'static str, Problem)>
             "neither mqtt.tls.listen nor mqtt.wss.listen is set",
         );
     }
+
     for (name, _) in
         unknown_listeners(config).filter(|(_, protocol)| changes_nothing(config, *protocol))
     {
         ignored(PROTOCOL_MAP, &format!("there is no listener '{name}'"));
     }
+
     for (key, template) in [
         (mount_point::KEY, &config.mqtt.mount_point),
         (
@@ -96,12 +102,14 @@ pub(crate) fn security_warnings(config: &Config) -> Vec<(&'static str, Problem)>
         let problem = template.as_deref().and_then(mount_point::false_placeholder);
         found.extend(problem.map(|problem| (key, problem)));
     }
+
     let cluster = config.cluster.listen_address();
     let is_remote = cluster.is_some_and(|address| !is_loopback(&address));
     if config.security.enable && is_remote && config.cluster_tls() != ClusterTls::Require {
         let note = "records and credentials may travel between nodes unencrypted; prefer `require`";
         found.push(("cluster.tls", Problem::Other(note.to_owned())));
     }
+
     found
 }
 
@@ -163,6 +171,7 @@ fn check_files(
             fail("mainstem.ssl.key.location", Problem::Needs(needs));
         }
     }
+
     for (key, is_set) in [
         ("mqtt.tls.ciphers", tls.mqtt_ciphers.is_some()),
         ("mqtt.tls.min.version", tls.needs_tls_1_3()),
@@ -172,6 +181,7 @@ fn check_files(
             fail(key, Problem::Needs("mqtt.tls.provider = openssl"));
         }
     }
+
     let verifying = [
         ("ssl.client.auth", tls.kafka_client_auth != ClientAuth::None),
         (
@@ -194,15 +204,18 @@ fn check_login_sources(config: &Config, fail: &mut impl FnMut(&'static str, Prob
         let why = "passwords would leave this machine unencrypted: use https:, or set insecure";
         fail(SERVICE, Problem::Other(why.to_owned()));
     }
+
     // EMQX fills placeholders into this URL, so a copied one would ask about a user named `${username}`.
     if url.is_some_and(|url| url.contains("${")) {
         let why = "placeholders are not filled in; the service gets the values in the body";
         fail(SERVICE, Problem::Other(why.to_owned()));
     }
+
     if security.http_ca_file.is_some() && url.is_some_and(|url| url.starts_with("http:")) {
         let needs = "an https: URL in mainstem.auth.http.url";
         fail("mainstem.auth.http.ca.file", Problem::Needs(needs));
     }
+
     for (key, claim) in [
         ("mainstem.auth.jwt.acl.claim", &security.jwt_acl_claim),
         ("mainstem.auth.jwt.roles.claim", &security.jwt_roles_claim),

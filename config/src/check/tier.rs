@@ -14,6 +14,7 @@ const ENDPOINT: &str = "mainstem.tier.s3.endpoint";
 pub(super) fn check(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) {
     let tier = &config.tier;
     check_requests(tier, fail);
+
     if tier.new_topics && !tier.enable {
         let needs = Problem::Needs("remote.log.storage.system.enable");
         fail("mainstem.tier.new.topics", needs);
@@ -23,6 +24,7 @@ pub(super) fn check(config: &Config, fail: &mut impl FnMut(&'static str, Problem
                      default is a directory of this node";
         fail("remote.log.storage.system.enable", Problem::Needs(needs));
     }
+
     let urls = [
         (URL, &tier.url),
         ("mainstem.backup.url", &config.backup.url),
@@ -35,6 +37,7 @@ pub(super) fn check(config: &Config, fail: &mut impl FnMut(&'static str, Problem
     if is_unused && tier.s3_endpoint.is_some() {
         fail(ENDPOINT, Problem::Needs("mainstem.tier.url = s3://BUCKET"));
     }
+
     let Some((url_key, _)) = in_s3 else {
         return;
     };
@@ -43,6 +46,7 @@ pub(super) fn check(config: &Config, fail: &mut impl FnMut(&'static str, Problem
                    --insecure to allow it";
         fail(ENDPOINT, Problem::Other(why.to_owned()));
     }
+
     let keys = [&tier.s3_access_key_id, &tier.s3_secret_access_key].map(|key| key.text().is_some());
     match tier.s3_credentials {
         S3Credentials::Static if keys != [true, true] => {

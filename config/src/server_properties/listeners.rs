@@ -45,10 +45,12 @@ impl Loader {
             let is_needed = !self.places.contains_key("kafka.listen");
             advertised.clone().filter(|_| is_needed).map(default)
         });
+
         let listeners = written.as_ref().map(|value| self.parse_listeners(value));
         let advertised_listeners = advertised.as_ref().map(|value| self.parse_listeners(value));
         let mut advertised_listeners = advertised_listeners.unwrap_or_default();
         let roles = self.roles(listeners.as_deref().unwrap_or(&advertised_listeners));
+
         if let Some((written, listeners)) = written.as_ref().zip(listeners.as_ref()) {
             let keys = ["kafka.listen", "kafka.listeners", "cluster.listen"];
             self.translate_each(written, listeners, &roles, keys);
@@ -56,6 +58,7 @@ impl Loader {
                 self.translate(written, "kafka.listen", "");
             }
         }
+
         if let Some(written) = &advertised {
             for one in &mut advertised_listeners {
                 if matches!(split(&one.address), Some((Host::Any, _)))
@@ -70,6 +73,7 @@ impl Loader {
                     self.reject(written, why);
                 }
             }
+
             let keys = [
                 "kafka.advertise",
                 "kafka.advertised.listeners",
@@ -77,10 +81,12 @@ impl Loader {
             ];
             self.translate_each(written, &advertised_listeners, &roles, keys);
         }
+
         if let Some(own) = own_voter.filter(|_| self.config.cluster.advertise.is_none()) {
             self.translate(&own, "cluster.advertise", &own.text);
         }
         self.check_cluster_listener();
+
         // If the file uses `kafka.listen` instead of `listeners`, only the advertised listeners
         // give the protocol.
         let listed = written
@@ -119,6 +125,7 @@ impl Loader {
             Some(names) => names.items().map(str::to_ascii_uppercase).collect(),
             None => vec!["CONTROLLER".to_owned()],
         };
+
         let by_name = self.kafka_value("inter.broker.listener.name");
         if let Some(written) = by_name.clone() {
             let why = "nodes replicate over cluster.listen; this listener serves clients only";
@@ -128,6 +135,7 @@ impl Loader {
             .or_else(|| self.kafka_value("security.inter.broker.protocol"))
             .map(|written| written.text.to_ascii_uppercase());
         let wanted = between_brokers.as_deref().unwrap_or(PLAINTEXT).to_owned();
+
         let names = listeners.iter().map(|listener| &listener.name);
         let clients = names.filter(|name| !controllers.contains(name));
         let is_ours = |name: &str| {
@@ -141,6 +149,7 @@ impl Loader {
         // not to the main listener.
         let clients = clients.filter(|name| has_list || !is_ours(name));
         let main = clients.min_by_key(|name| **name != wanted).cloned();
+
         ListenerRoles {
             main: main.unwrap_or(wanted),
             controllers,

@@ -72,6 +72,7 @@ impl Loader {
         if let Some(id) = self.kafka_value("broker.id").filter(|id| id.text != "-1") {
             self.translate(&id, "node.id", &id.text);
         }
+
         let dirs = self.kafka_value("log.dirs");
         if let Some(dirs) = dirs.or_else(|| self.kafka_value("log.dir")) {
             match dirs.items().collect::<Vec<_>>()[..] {
@@ -80,9 +81,11 @@ impl Loader {
                 _ => self.reject(&dirs, "a node has one data directory: set data.dir"),
             }
         }
+
         let own_voter = self.translate_quorum();
         self.translate_listeners(own_voter);
         self.check_authorizer();
+
         if let Some(zookeeper) = self.kafka_value("zookeeper.connect") {
             let why = "Mainstem does not use ZooKeeper; nodes find each other by cluster.seeds";
             let hosts = zookeeper.text.split('/').next().unwrap_or_default();
@@ -109,6 +112,7 @@ impl Loader {
             self.translate(&servers, "cluster.seeds", &servers.text);
             return None;
         };
+
         let entries = voters.items().map(|voter| {
             let (id, address) = voter.split_once('@')?;
             Some((id.parse::<i32>().ok()?, address))
@@ -120,8 +124,10 @@ impl Loader {
             );
             return None;
         };
+
         let seeds: Vec<&str> = entries.iter().map(|(_, address)| *address).collect();
         self.translate(&voters, "cluster.seeds", &seeds.join(","));
+
         let (_, own) = entries.iter().find(|(id, _)| *id == self.config.node_id)?;
         let is_seed = self.config.cluster.seeds.iter().any(|seed| seed == own);
         is_seed.then(|| KafkaSetting {

@@ -35,11 +35,13 @@ impl Loader {
         let Some((written, listeners)) = listed else {
             return;
         };
+
         let mut ours = BTreeMap::new();
         for Listener { name, .. } in &listeners {
             if roles.controllers.contains(name) {
                 continue;
             }
+
             let is_main = *name == roles.main;
             let our_name = if is_main { "kafka" } else { name }.to_ascii_lowercase();
             let set_as_ours = self.config.tls.protocols.get(&our_name).copied();
@@ -53,6 +55,7 @@ impl Loader {
             };
             ours.insert(our_name, protocol);
         }
+
         for (name, protocol) in std::mem::take(&mut self.config.tls.protocols) {
             let upper = name.to_ascii_uppercase();
             let is_listed = listeners.iter().any(|listener| listener.name == upper);
@@ -68,6 +71,7 @@ impl Loader {
                 self.warn(PROTOCOL_MAP, self.place_of(PROTOCOL_MAP), problem);
             }
         }
+
         self.config.tls.protocols = ours;
         self.places.entry(PROTOCOL_MAP).or_insert(written.place);
     }
@@ -85,6 +89,7 @@ impl Loader {
         if self.config.cluster.listen_address().is_none() {
             return;
         }
+
         let has_secret = self.config.cluster.secret.bytes().is_some();
         let has_tls = self.config.cluster_tls() != ClusterTls::Off;
         for name in roles.controllers.iter().chain(&roles.between_brokers) {
@@ -97,6 +102,7 @@ impl Loader {
                 _ if !has_secret => "cluster.secret",
                 _ => continue,
             };
+
             let why = format!(
                 "Kafka's nodes use {protocol} on listener {name}; to protect ours, set {needs}"
             );

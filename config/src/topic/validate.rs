@@ -38,6 +38,7 @@ pub fn validate_topic(overrides: &BTreeMap<String, String>) -> Result<(), Vec<In
             });
         }
     }
+
     if invalid.is_empty() && scratch.min_compaction_lag_ms > scratch.max_compaction_lag_ms {
         invalid.push(InvalidValue {
             key: "max.compaction.lag.ms".to_owned(),
@@ -48,6 +49,7 @@ pub fn validate_topic(overrides: &BTreeMap<String, String>) -> Result<(), Vec<In
             ),
         });
     }
+
     if invalid.is_empty() {
         Ok(())
     } else {
