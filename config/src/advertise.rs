@@ -44,7 +44,9 @@ impl Loader {
         for (name, listen) in named.split(',').filter_map(|item| item.split_once("://")) {
             let name = name.trim().to_ascii_lowercase();
             let all = &mut self.config.kafka_advertised_listeners.0;
-            if let Some(advertised) = implied(listen).filter(|_| !all.contains_key(&name)) {
+            if let Some(advertised) = implied(listen)
+                && !all.contains_key(&name)
+            {
                 all.insert(name, advertised);
                 self.inherit_place("kafka.advertised.listeners", "kafka.listeners");
             }

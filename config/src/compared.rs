@@ -285,8 +285,9 @@ impl Config {
         own.mqtt.mount_point.clone_from(&listener.mount_point);
         own.mqtt.proxy_protocol = listener.proxy_protocol;
         own.mqtt.proxy_identity = listener.proxy_identity;
-        let id_override = &listener.client_id_override;
-        own.security.mqtt_client_id_override.clone_from(id_override);
+        own.security
+            .mqtt_client_id_override
+            .clone_from(&listener.client_id_override);
         own.mqtt.proxy_trusted.clone_from(&listener.proxy_trusted);
 
         let mut all = Vec::new();

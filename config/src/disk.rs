@@ -18,8 +18,9 @@ impl Config {
 
         let storage = &mut self.storage;
         if fits_journals {
-            storage.journal_total_bytes_max =
-                (storage.journal_total_bytes_max).min(disk_bytes / JOURNALS_PART);
+            storage.journal_total_bytes_max = storage
+                .journal_total_bytes_max
+                .min(disk_bytes / JOURNALS_PART);
         }
         if fits_reserve {
             storage.low_space_bytes = storage.low_space_bytes.min(disk_bytes / RESERVE_PART);

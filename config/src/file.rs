@@ -83,8 +83,12 @@ pub(crate) fn read(path: &Path, contents: &str) -> Document {
 
         // Only the first real error is kept. The others may merely concern names that are both a
         // value and a table.
-        let first = errors.iter().map(|(line, _)| *line);
-        if let Some(first) = first.filter(|line| *line >= broken.line).min() {
+        let first = errors
+            .iter()
+            .map(|(line, _)| *line)
+            .filter(|line| *line >= broken.line)
+            .min();
+        if let Some(first) = first {
             errors.retain(|(line, _)| *line == first);
         }
 
@@ -143,8 +147,11 @@ impl TomlReader<'_> {
         let mut rest = self.contents;
         let mut prefix = String::new();
         while !rest.is_empty() {
-            let ends = rest.match_indices('\n').map(|(at, _)| at + 1);
-            let mut ends = ends.chain([rest.len()]).take(STATEMENT_LINES_MAX);
+            let mut ends = rest
+                .match_indices('\n')
+                .map(|(at, _)| at + 1)
+                .chain([rest.len()])
+                .take(STATEMENT_LINES_MAX);
             let parsed = ends.find_map(|end| Some((end, DeTable::parse(&rest[..end]).ok()?)));
             let line = self.first_line;
             let (end, table) = parsed.ok_or_else(|| BrokenStatement {

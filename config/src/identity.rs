@@ -31,7 +31,10 @@ fn is_override(text: &str) -> bool {
 
 /// Returns the problem of a client id override, given the listeners that `config` already has.
 pub(crate) fn override_problem(config: &Config, template: Option<&str>) -> Option<Problem> {
-    let template = template.filter(|_| config.cluster.roles.serves_clients())?;
+    let template = template?;
+    if !config.cluster.roles.serves_clients() {
+        return None;
+    }
     if !config.security.enable {
         return Some(Problem::Needs(SECURITY));
     }

@@ -45,8 +45,10 @@ impl<T: Setting> Setting for ByListener<T> {
     }
 
     fn show(&self) -> String {
-        let items = self.0.iter();
-        let items = items.map(|(name, value)| format!("{name}://{}", value.show()));
+        let items = self
+            .0
+            .iter()
+            .map(|(name, value)| format!("{name}://{}", value.show()));
         items.collect::<Vec<_>>().join(",")
     }
 }

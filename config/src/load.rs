@@ -172,13 +172,18 @@ impl Loader {
             path: source.path.clone(),
             line,
         };
-        let entries = document.entries.iter();
-        let last_lines: HashMap<&str, usize> =
-            entries.map(|entry| (&*entry.key, entry.line)).collect();
+        let last_lines: HashMap<&str, usize> = document
+            .entries
+            .iter()
+            .map(|entry| (&*entry.key, entry.line))
+            .collect();
+
         let mut first_lines: HashMap<&str, usize> = HashMap::new();
         for file::Entry { key, text, line } in &document.entries {
             let last_line = last_lines.get(key.as_str()).filter(|last| *last != line);
-            if let Some(last) = last_line.filter(|_| document.last_duplicate_wins) {
+            if let Some(last) = last_line
+                && document.last_duplicate_wins
+            {
                 let problem = Problem::Ignored(format!("set again on line {last}"));
                 self.warn(key, place(*line), problem);
             } else if let Some(first_line) = first_lines.insert(key, *line) {

@@ -127,8 +127,9 @@ fn setting_names() -> impl Iterator<Item = &'static str> {
 
 /// Returns the key of a named listener that an environment variable sets, if any.
 pub(crate) fn key_of_variable(variable: &str) -> Option<String> {
-    let rest = variable.strip_prefix(&env_alias(MQTT_LISTENERS_PREFIX))?;
-    let rest = rest.to_ascii_lowercase();
+    let rest = variable
+        .strip_prefix(&env_alias(MQTT_LISTENERS_PREFIX))?
+        .to_ascii_lowercase();
     setting_names().find_map(|setting| {
         let name = rest.strip_suffix(&format!("_{}", setting.replace('.', "_")))?;
         Some(format!("{MQTT_LISTENERS_PREFIX}{name}.{setting}"))

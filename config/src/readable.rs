@@ -23,8 +23,9 @@ const SIZES: [(i64, &str); 8] = [
 
 /// Returns the key's unit, or `None` unless the key is a size or a duration.
 fn unit_of(key: &str) -> Option<Unit> {
-    let kind = topic_key(key).map(|key| key.kind);
-    let kind = kind.or_else(|| broker_key(key).map(|key| key.kind))?;
+    let kind = topic_key(key)
+        .map(|key| key.kind)
+        .or_else(|| broker_key(key).map(|key| key.kind))?;
     let is_number = matches!(
         kind,
         ConfigKind::Int | ConfigKind::Long | ConfigKind::Double

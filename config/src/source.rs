@@ -77,8 +77,10 @@ fn decode(bytes: &[u8], is_properties: bool) -> io::Result<String> {
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
     let (pairs, rest) = bytes.as_chunks();
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    let text = text.ok().filter(|_| rest.is_empty());
-    text.ok_or_else(|| invalid("it is not valid UTF-16"))
+    match text {
+        Ok(text) if rest.is_empty() => Ok(text),
+        _ => Err(invalid("it is not valid UTF-16")),
+    }
 }
 
 /// Decodes a file that has invalid UTF-8 only in comments. Invalid UTF-8 in a value is an error,

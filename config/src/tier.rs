@@ -177,8 +177,8 @@ impl Setting for TierUrl {
             return path.starts_with('/').then(|| Self::Directory(path.into()));
         }
 
-        let rest = text.strip_prefix("s3://")?;
-        let rest = rest.strip_suffix('/').unwrap_or(rest);
+        let location = text.strip_prefix("s3://")?;
+        let rest = location.strip_suffix('/').unwrap_or(location);
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let is_valid = rest
             .split('/')

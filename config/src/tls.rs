@@ -222,8 +222,9 @@ impl Setting for BTreeMap<String, SecurityProtocol> {
     }
 
     fn show(&self) -> String {
-        let entries = self.iter();
-        let entries = entries.map(|(name, protocol)| format!("{name}:{protocol}"));
+        let entries = self
+            .iter()
+            .map(|(name, protocol)| format!("{name}:{protocol}"));
         entries.collect::<Vec<_>>().join(",")
     }
 }

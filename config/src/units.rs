@@ -174,8 +174,8 @@ fn milliseconds(unit: &str) -> Option<i64> {
 }
 
 fn bytes(unit: &str) -> Option<i128> {
-    let unit = unit.to_ascii_lowercase();
-    let unit = unit.strip_suffix("/s").unwrap_or(&unit);
+    let lowercase = unit.to_ascii_lowercase();
+    let unit = lowercase.strip_suffix("/s").unwrap_or(&lowercase);
     if matches!(unit, "b" | "byte" | "bytes") {
         return Some(1);
     }

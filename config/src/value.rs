@@ -116,12 +116,12 @@ pub(crate) fn assign<T: Setting>(
     allowed: &Allowed,
 ) -> Result<(), String> {
     let text = text.trim();
-    match T::parse(text).filter(|_| allowed.permits(text)) {
-        Some(value) => {
+    match T::parse(text) {
+        Some(value) if allowed.permits(text) => {
             *slot = value;
             Ok(())
         }
-        None => Err(format!("expected {allowed}")),
+        _ => Err(format!("expected {allowed}")),
     }
 }
 

@@ -67,8 +67,11 @@ pub(crate) fn kafka_listeners(
     let first = config
         .kafka_listen
         .map(|address| ("kafka.listen", "kafka", address));
-    let named = config.kafka_listeners.0.iter();
-    let named = named.map(|(name, address)| ("kafka.listeners", name.as_str(), *address));
+    let named = config
+        .kafka_listeners
+        .0
+        .iter()
+        .map(|(name, address)| ("kafka.listeners", name.as_str(), *address));
     let serves_clients = config.cluster.roles.serves_clients();
     first
         .into_iter()

@@ -29,7 +29,10 @@ pub(crate) fn of_named_listener(
         (false, true) => Some("mainstem.security.enable"),
         (false, false) => Some("TLS and mainstem.security.enable"),
     };
-    if let Some(missing) = missing.filter(|_| !config.insecure && !is_loopback(&address)) {
+    if let Some(missing) = missing
+        && !config.insecure
+        && !is_loopback(&address)
+    {
         found.push(("listen", Problem::Exposed { address, missing }));
     }
 
@@ -43,8 +46,10 @@ pub(crate) fn of_named_listener(
             .listen_address()
             .map(|at| ("cluster.listen", at)),
     );
-    let named = config.named_mqtt_listeners.iter();
-    let named = named.filter(|one| !one.is_ipv6_only || address.is_ipv6());
+    let named = config
+        .named_mqtt_listeners
+        .iter()
+        .filter(|one| !one.is_ipv6_only || address.is_ipv6());
     taken.extend(named.map(|one| ("mqtt.listeners", one.address)));
     taken.retain(|(_, other)| !listener.is_ipv6_only || other.is_ipv6());
 

@@ -120,8 +120,11 @@ pub(crate) fn is_default_protocol_entry(name: &str, protocol: SecurityProtocol) 
 
 /// Returns the entries of the protocol map that name no listener.
 fn unknown_listeners(config: &Config) -> impl Iterator<Item = (&str, SecurityProtocol)> {
-    let entries = config.tls.protocols.iter();
-    let entries = entries.map(|(name, protocol)| (name.as_str(), *protocol));
+    let entries = config
+        .tls
+        .protocols
+        .iter()
+        .map(|(name, protocol)| (name.as_str(), *protocol));
     entries.filter(|(name, protocol)| {
         let is_known = *name == "kafka" || config.kafka_listeners.0.contains_key(*name);
         config.cluster.roles.serves_clients()

@@ -38,17 +38,20 @@ impl Loader {
     pub(super) fn translate_listeners(&mut self, own_voter: Option<KafkaSetting>) {
         let advertised = self.kafka_value("advertised.listeners");
         let written = self.kafka_value("listeners").or_else(|| {
-            let default = |advertised| KafkaSetting {
+            if self.places.contains_key("kafka.listen") {
+                return None;
+            }
+            advertised.clone().map(|advertised| KafkaSetting {
                 text: DEFAULT_LISTENERS.to_owned(),
                 ..advertised
-            };
-            let is_needed = !self.places.contains_key("kafka.listen");
-            advertised.clone().filter(|_| is_needed).map(default)
+            })
         });
 
         let listeners = written.as_ref().map(|value| self.parse_listeners(value));
-        let advertised_listeners = advertised.as_ref().map(|value| self.parse_listeners(value));
-        let mut advertised_listeners = advertised_listeners.unwrap_or_default();
+        let mut advertised_listeners = advertised
+            .as_ref()
+            .map(|value| self.parse_listeners(value))
+            .unwrap_or_default();
         let roles = self.roles(listeners.as_deref().unwrap_or(&advertised_listeners));
 
         if let Some((written, listeners)) = written.as_ref().zip(listeners.as_ref()) {
@@ -82,7 +85,9 @@ impl Loader {
             self.translate_each(written, &advertised_listeners, &roles, keys);
         }
 
-        if let Some(own) = own_voter.filter(|_| self.config.cluster.advertise.is_none()) {
+        if let Some(own) = own_voter
+            && self.config.cluster.advertise.is_none()
+        {
             self.translate(&own, "cluster.advertise", &own.text);
         }
         self.check_cluster_listener();
@@ -98,8 +103,9 @@ impl Loader {
     fn parse_listeners(&mut self, written: &KafkaSetting) -> Vec<Listener> {
         let mut listeners: Vec<Listener> = Vec::new();
         for item in written.items() {
-            let parts = item.split_once("://");
-            let parts = parts.map(|(name, address)| (name.to_ascii_uppercase(), address));
+            let parts = item
+                .split_once("://")
+                .map(|(name, address)| (name.to_ascii_uppercase(), address));
             match parts {
                 Some((name, address))
                     if split(address).is_some()
@@ -188,9 +194,13 @@ impl Loader {
     fn check_cluster_listener(&mut self) {
         let cluster = &self.config.cluster;
         let is_remote = !cluster.seeds.iter().all(|seed| is_loopback_text(seed));
-        let quorum = self.kafka_value("controller.quorum.voters");
-        let quorum = quorum.or_else(|| self.kafka_value("controller.quorum.bootstrap.servers"));
-        if let Some(quorum) = quorum.filter(|_| is_remote && cluster.listen.is_none()) {
+        let quorum = self
+            .kafka_value("controller.quorum.voters")
+            .or_else(|| self.kafka_value("controller.quorum.bootstrap.servers"));
+        if let Some(quorum) = quorum
+            && is_remote
+            && cluster.listen.is_none()
+        {
             let why = "other nodes must be able to connect to this one: set cluster.listen";
             self.reject(&quorum, why);
         }

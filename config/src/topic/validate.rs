@@ -59,8 +59,11 @@ pub fn validate_topic(overrides: &BTreeMap<String, String>) -> Result<(), Vec<In
 
 /// Strips the suffix from a double such as `0.5d` or `0.5f`, which Java and therefore Kafka accept.
 pub(super) fn without_java_suffix(kind: ConfigKind, text: &str) -> &str {
-    let number = text.trim_end().strip_suffix(['d', 'D', 'f', 'F']);
-    number
-        .filter(|_| kind == ConfigKind::Double)
+    if kind != ConfigKind::Double {
+        return text;
+    }
+
+    text.trim_end()
+        .strip_suffix(['d', 'D', 'f', 'F'])
         .unwrap_or(text)
 }
