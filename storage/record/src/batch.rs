@@ -142,6 +142,7 @@ impl BatchHeader {
                 have: batch.len(),
             });
         };
+
         let base_offset = Offset(header.get_i64());
         let batch_length = header.get_i32();
         let leader_epoch = LeaderEpoch(header.get_i32());
@@ -152,6 +153,7 @@ impl BatchHeader {
         if batch_length < BATCH_LENGTH_MIN {
             return Err(BatchError::Length(batch_length));
         }
+
         Ok(Self {
             base_offset,
             batch_length,

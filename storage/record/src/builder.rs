@@ -358,6 +358,7 @@ impl BatchBuilder {
                 bytes_max: BATCH_BYTES_MAX,
             });
         }
+
         // Every record takes several bytes, so the count is in range if the size is.
         let record_count = saturated(self.record_count);
         if record_count == 0 {
@@ -366,6 +367,7 @@ impl BatchBuilder {
                 last_offset_delta: -1,
             });
         }
+
         let mut batch = match self.options.codec {
             Codec::None => self.buffer,
             codec => compressed(codec.into(), &self.buffer.split_off(BATCH_HEADER_BYTES))?,
@@ -375,6 +377,7 @@ impl BatchBuilder {
                 bytes_max: BATCH_BYTES_MAX,
             });
         }
+
         let header = BatchHeader {
             base_offset: Offset::ZERO,
             batch_length: saturated(batch.len() - LOG_OVERHEAD_BYTES),

@@ -38,6 +38,7 @@ impl Marker {
         if !header.attributes.is_control() {
             return None;
         }
+
         let records = records(batch, MARKER_BYTES_MAX).ok()?;
         let record = records.iter().next()?.ok()?;
         let commit = match type_of(record.key) {
@@ -45,6 +46,7 @@ impl Marker {
             ControlType::Commit => true,
             ControlType::Other(_) => return None,
         };
+
         let epoch = record.value.and_then(|value| value.get(2..6));
         let epoch = epoch.and_then(|bytes| bytes.try_into().ok());
         Some(Self {

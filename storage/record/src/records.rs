@@ -237,6 +237,7 @@ impl<'a> RecordIter<'a> {
         let attributes = take(&mut fields, 1)?.first().copied().unwrap_or_default();
         let timestamp_delta = read_varlong(&mut fields)?;
         let delta = read_varint(&mut fields)?;
+
         let previous = self.previous_delta;
         let last = self.header.last_offset_delta;
         if delta <= previous || delta > last {
@@ -246,6 +247,7 @@ impl<'a> RecordIter<'a> {
                 last,
             });
         }
+
         let key = take_nullable(&mut fields)?;
         let value = take_nullable(&mut fields)?;
         let headers = Headers::take(&mut fields)?;
@@ -254,6 +256,7 @@ impl<'a> RecordIter<'a> {
                 bytes: fields.len(),
             });
         }
+
         self.rest = input;
         self.previous_delta = delta;
         Ok(RecordView {

@@ -74,6 +74,7 @@ impl Repacker {
             self.flush(emit)?;
             return emit(batch);
         };
+
         let count = usize::try_from(header.record_count).unwrap_or(0);
         let bytes = opened.body_bytes() + count * RECORD_GROWTH_BYTES_MAX;
         let bytes_max = self.options.batch_bytes_max;
@@ -83,6 +84,7 @@ impl Repacker {
         if !self.open.as_ref().is_some_and(joins) {
             self.flush(emit)?;
         }
+
         let (open, last) = self.open.get_or_insert_with(|| {
             let plain = BatchHeader {
                 attributes: header.attributes.with_codec(Codec::None),

@@ -100,6 +100,7 @@ impl RetainedBatch {
         } else {
             self.max_timestamp = self.max_timestamp.max(record.timestamp);
         }
+
         let timestamp_delta = record.timestamp.0.wrapping_sub(self.base_timestamp.0);
         let offset_delta = record.offset.0 - self.original.base_offset.0;
         let offset_delta = i32::try_from(offset_delta).unwrap_or(i32::MAX);
@@ -112,6 +113,7 @@ impl RetainedBatch {
             + nullable_bytes(record.value)
             + varint_bytes(header_count)
             + headers.len();
+
         let out = &mut self.buffer;
         write_varint(out, saturated(length));
         out.put_u8(record.attributes);
@@ -160,6 +162,7 @@ impl RetainedBatch {
         if self.buffer.len() > BATCH_BYTES_MAX {
             return Err(too_large);
         }
+
         let codec = match self.record_count {
             0 => Codec::None,
             _ => self.original.attributes.codec()?,
@@ -173,6 +176,7 @@ impl RetainedBatch {
         if batch.len() > BATCH_BYTES_MAX {
             return Err(too_large);
         }
+
         let stamped = attributes.timestamp_type() == TimestampType::LogAppendTime;
         let header = BatchHeader {
             batch_length: saturated(batch.len() - LOG_OVERHEAD_BYTES),
