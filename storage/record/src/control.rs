@@ -47,8 +47,10 @@ impl Marker {
             ControlType::Other(_) => return None,
         };
 
-        let epoch = record.value.and_then(|value| value.get(2..6));
-        let epoch = epoch.and_then(|bytes| bytes.try_into().ok());
+        let epoch = record
+            .value
+            .and_then(|value| value.get(2..6))
+            .and_then(|bytes| bytes.try_into().ok());
         Some(Self {
             commit,
             coordinator_epoch: epoch.map_or(-1, i32::from_be_bytes),

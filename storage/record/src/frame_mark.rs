@@ -37,8 +37,11 @@ impl FrameMark {
 
     fn length_in(headers: &Headers<'_>) -> Option<usize> {
         let (name, value) = headers.iter().last()?;
-        let &[tens @ b'0'..=b'9', ones @ b'0'..=b'9'] = value.filter(|_| name == Self::NAME)?
-        else {
+        if name != Self::NAME {
+            return None;
+        }
+
+        let &[tens @ b'0'..=b'9', ones @ b'0'..=b'9'] = value? else {
             return None;
         };
         Some(usize::from((tens - b'0') * 10 + (ones - b'0')))
