@@ -172,6 +172,7 @@ pub(crate) fn unframe<T>(
     if crc32c::crc32c(covered) != u32::from_le_bytes(*crc) {
         return Err(Flaw::Checksum);
     }
+
     let mut fields = Fields(fields::Fields(covered));
     if fields.take() != Some(magic(kind)) {
         return Err(Flaw::Malformed);
@@ -180,6 +181,7 @@ pub(crate) fn unframe<T>(
         VERSION => {}
         other => return Err(Flaw::Version(other)),
     }
+
     let read = body(&mut fields);
     read.filter(|_| fields.0.0.is_empty())
         .ok_or(Flaw::Malformed)

@@ -68,6 +68,7 @@ pub async fn recover_partition(
         };
         candidates.extend(unless_damaged(load.await, &mut flaws)?);
     }
+
     let best = candidates
         .into_iter()
         .min_by_key(|(entries, _)| missing_packs(entries, listing).len());
@@ -80,10 +81,12 @@ pub async fn recover_partition(
         None => rebuild(env, store, partition, listing, &mut flaws).await?,
     };
     flaws.extend(missing_packs(&entries, listing));
+
     let bounds = [manifest.end(), manifest.log_start(), manifest.restored_base];
     let reached = bounds.into_iter().max().unwrap_or(Offset::ZERO);
     let end = entries.last().map_or(manifest.end(), |last| last.end);
     manifest.truncate(end, store).await?;
+
     let ends = [Offset::ZERO]
         .into_iter()
         .chain(entries.iter().map(|entry| entry.end));

@@ -136,6 +136,7 @@ impl<F: FnMut(Progress)> Verifier<'_, F> {
         if listing.newest_seq().is_none() {
             return self.check_without_manifest(id, &listing).await;
         }
+
         self.sound.clear();
         let mut flawed_before = BTreeMap::new();
         for rounds_left in (0..ROUNDS_MAX).rev() {
@@ -185,6 +186,7 @@ impl<F: FnMut(Progress)> Verifier<'_, F> {
         let Some(newest) = listing.newest_seq().filter(|_| !round.is_partial) else {
             return;
         };
+
         // Objects of a later commit are in flight.
         let unnamed = listing
             .objects

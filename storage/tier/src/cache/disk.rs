@@ -162,6 +162,7 @@ impl Disk {
             if state.paused_until.take_if(|until| *until <= now).is_some() {
                 state.jobs.push_back(Job::Clear);
             }
+
             let fits = state.accepts_writes(now)
                 && cost <= state.files.capacity()
                 && state.backlog_bytes + content.len() <= self.backlog_bytes_max;
@@ -186,6 +187,7 @@ impl Disk {
                 self.report_size(state);
             }
         }
+
         self.wake_writer();
     }
 
@@ -201,6 +203,7 @@ impl Disk {
         if let Some(content) = file.pending {
             return Some(content.slice(usize::try_from(offset).ok()?..).slice(..len));
         }
+
         let fs = self.env.fs.clone();
         let path = self.path(file.number);
         let reading = async {
@@ -281,6 +284,7 @@ impl Disk {
         if fs.space(&self.dir)?.available < needed {
             return Err(io::ErrorKind::StorageFull.into());
         }
+
         let file = match fs.open(&self.path(number), OpenMode::Truncate) {
             // The disk is sound, so only this download is not kept.
             Err(error) if is_out_of_descriptors(&error) => {
@@ -294,6 +298,7 @@ impl Disk {
             opened => opened?,
         };
         file.write_all_vectored_at(&[IoSlice::new(content)], 0)?;
+
         let mut state = self.state.lock();
         if let Some(file) = state
             .files

@@ -101,9 +101,11 @@ impl Cache {
             return Ok(checked);
         }
         self.disk.discard(start);
+
         let weight = load.weight.min(self.download_chunks_max);
         // The semaphore is never closed.
         let _permits = self.downloads.acquire_many(weight).await;
+
         let key = load.key.to_string();
         for end in [load.range.end, load.retry_end] {
             let bytes = match self.store.get(&key, load.range.start..end).await {
@@ -117,6 +119,7 @@ impl Cache {
             }
             tracing::debug!(%key, position = load.range.start, "download fails its checksum");
         }
+
         Err(Fault::Corrupt)
     }
 

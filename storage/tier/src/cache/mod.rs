@@ -166,9 +166,11 @@ impl Cache {
         let memory = env.memory();
         let chunks_lease = CacheLease::new(memory, CacheKind::TierChunks, chunks_bytes as usize);
         let parsed_lease = CacheLease::new(memory, CacheKind::TierIndexes, PARSED_BYTES_MAX);
+
         let download_chunks_max = (memory.bytes_max() as u64 / DOWNLOAD_PART / CHUNK_BYTES)
             .clamp(DOWNLOAD_CHUNKS.start, DOWNLOAD_CHUNKS.end);
         let backlog_bytes_max = (download_chunks_max * CHUNK_BYTES) as usize;
+
         let state = CacheState {
             chunks: Lru::new(chunks_lease.limit() as u64),
             chunks_lease,
@@ -327,6 +329,7 @@ impl Cache {
                 new: None,
             });
         }
+
         let corrupt = state.corrupt.get(&place);
         if corrupt.is_some_and(|until| self.env.now() < *until) {
             return Err(Fault::Corrupt);
@@ -334,6 +337,7 @@ impl Cache {
         if state.loads.len() >= LOADS_MAX {
             return Err(Fault::Unavailable("too many downloads wait".to_owned()));
         }
+
         let load = plan(state);
         let (sender, outcome) = oneshot::channel();
         let outcome = outcome.shared();
@@ -343,6 +347,7 @@ impl Cache {
         };
         state.loading_chunks += load.weight;
         state.loads.insert(place, in_flight);
+
         Ok(PendingLoad {
             start: place.1,
             outcome,
@@ -376,6 +381,7 @@ impl Cache {
         let mut state = self.state.lock();
         state.loads.remove(&start);
         state.loading_chunks -= load.weight;
+
         match outcome {
             Ok(VerifiedRange { bytes, parsed }) => {
                 let len = bytes.len() as u64;

@@ -285,12 +285,14 @@ impl Manifest {
             next.pages.push(summary.ok_or(Flaw::Malformed.of(key))?);
             put_verified(store, key, bytes).await?;
         }
+
         let key = Key::random(env, self.partition, seq, Kind::Manifest);
         let encoded = next.encode(key);
         // A manifest that cannot be read must never be committed.
         Self::decode(key, &encoded, None).map_err(|flaw| flaw.of(key))?;
         let Part { bytes, digest } = Part::of(&encoded);
         put_verified(store, key, encoded).await?;
+
         *self = next;
         Ok(Written { key, digest, bytes })
     }

@@ -66,12 +66,14 @@ impl Manifest {
             None => Vec::new(),
         };
         let listed = || first_run.iter().chain(ending_above(&self.entries, from));
+
         let whole_pages = self.pages.iter().filter(|page| page.base >= from);
         let whole = listed().filter(|entry| entry.base >= from);
         let whole = whole.map(|entry| entry.max_timestamp);
         let top = whole
             .chain(whole_pages.map(|page| page.max_timestamp))
             .max();
+
         let partial = listed().next().filter(|entry| entry.base < from);
         let mut found: Vec<Entry> = Vec::new();
         found.extend(partial.filter(|entry| Some(entry.max_timestamp) >= top));

@@ -71,6 +71,7 @@ impl PackCheck {
             if expected.part.bytes > 0 {
                 break;
             }
+
             let digest = if expected.is_batches {
                 std::mem::take(&mut self.batches).finish()
             } else {
@@ -110,6 +111,7 @@ async fn verify_run(env: &Env, store: &dyn Store, run: &[Entry]) -> Result<(), O
     let (Some(first), Some(last)) = (run.first(), run.last()) else {
         return Ok(());
     };
+
     let key = first.pack;
     let end = last.pack_range().end;
     let mut check = PackCheck::new(run);
@@ -124,5 +126,6 @@ async fn verify_run(env: &Env, store: &dyn Store, run: &[Entry]) -> Result<(), O
         check = hashed.map_err(|flaw| flaw.of(key))?;
         position = if is_short { end } else { until };
     }
+
     check.finish().map_err(|flaw| flaw.of(key))
 }

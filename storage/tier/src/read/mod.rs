@@ -205,6 +205,7 @@ impl Reader {
         let Some(range) = entry.dictionary_range() else {
             return Ok(Lookup::All(entry.end));
         };
+
         let parse = move |bytes: Bytes| {
             let size = bytes.len();
             Some((entry.parse_dictionary(bytes).ok()?, size))
@@ -217,6 +218,7 @@ impl Reader {
             }
             Err(fault) => return Err(failure(&entry, fault)),
         };
+
         let find = move || dictionary.find(matches);
         let found = self.env.blocking("tier-dictionary", find).await;
         Ok(match found.flatten() {

@@ -82,11 +82,13 @@ impl<'a> Cursor<'a> {
             // Compaction has removed all records between `read.from` and `read.end`.
             return Ok(Chunk::empty(read.end));
         }
+
         let mut chunk = Chunk::empty(read.from);
         let bytes_max = read.bytes_max.min(READ_BYTES_MAX);
         if first.size_bytes() > bytes_max && !read.at_least_one_batch {
             return Ok(chunk);
         }
+
         let wanted = bytes_max.max(first.size_bytes());
         let mut header = first;
         loop {
@@ -98,6 +100,7 @@ impl<'a> Cursor<'a> {
             let (len, next) = whole_batches(&run, wanted - chunk.bytes, read.end);
             push(&mut chunk, &run[..len], next);
             position += len as u64;
+
             let Some(following) = self.header_at_hand(position).await else {
                 break;
             };
@@ -108,6 +111,7 @@ impl<'a> Cursor<'a> {
             }
             header = following;
         }
+
         index.add_aborted(&mut chunk, read.from);
         Ok(chunk)
     }
@@ -124,6 +128,7 @@ impl<'a> Cursor<'a> {
         let passed = positions.partition_point(|position| u64::from(*position) < start);
         let mut left = positions.get(passed..).unwrap_or_default();
         self.request_hits(left);
+
         let mut chunk = Chunk::empty(from);
         while let Some((position, later)) = left.split_first() {
             let position = u64::from(*position);
@@ -135,6 +140,7 @@ impl<'a> Cursor<'a> {
                 }),
             };
             let Some(header) = header else { break };
+
             if header.last_offset() >= from {
                 match self.batch(position, &header).await {
                     Ok(batch) => push(&mut chunk, &batch, header.next_offset()),
@@ -144,6 +150,7 @@ impl<'a> Cursor<'a> {
             }
             left = later;
         }
+
         if left.is_empty() {
             chunk.next = index.offsets().end;
         }

@@ -71,6 +71,7 @@ impl Reader {
             Sought::Highest => TimestampMs(i64::MIN),
         };
         let start = index.by_timestamp(at_least).0.max(index.by_offset(from).0);
+
         let mut cursor = Cursor::new(&self.cache, &segment, Pace::SINGLE);
         let mut position = start;
         let mut best = None;
@@ -92,9 +93,11 @@ impl Reader {
                     (None, _) => {}
                 }
             }
+
             position += header.size_bytes() as u64;
             cursor.pace = Pace::of(position - start, false, room);
         }
+
         Ok(best)
     }
 }

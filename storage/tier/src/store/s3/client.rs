@@ -162,6 +162,7 @@ impl Client {
                 Err(failure) if failure.is_transient() => failure,
                 result => return result,
             };
+
             attempts += 1;
             timeouts += u32::from(matches!(failure, S3Failure::TimedOut(_)));
             let percent = 50 + (self.env.random_u64() % 51) as u32;
@@ -173,6 +174,7 @@ impl Client {
             {
                 return Err(failure);
             }
+
             let error = failure.shown();
             tracing::debug!(?request, attempts, %error, "retrying a request to S3");
             self.env.sleep(pause).await;

@@ -72,10 +72,12 @@ impl S3Options<'_> {
         let provider = rustls::crypto::ring::default_provider();
         // An error means that a provider is already installed.
         let _ = provider.install_default();
+
         let mut builder = self.builder_with_keys();
         // The endpoint is always set, so that no environment variable redirects the records.
         let endpoint = self.url();
         check_signable(&builder, &endpoint)?;
+
         let is_plain = endpoint.starts_with("http://");
         if is_plain {
             // Unencrypted records must not go to an `HTTP_PROXY`. Only an explicit proxy turns that
@@ -88,6 +90,7 @@ impl S3Options<'_> {
             let key = AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates);
             builder = builder.with_config(key, "true");
         }
+
         // The library does not export the type of the encryption config keys.
         for (name, value) in [
             ("aws_server_side_encryption", self.dialect.sse_algorithm),
@@ -99,6 +102,7 @@ impl S3Options<'_> {
                 builder = builder.with_config(key, value);
             }
         }
+
         let timeout = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
         let connect_timeout = AmazonS3ConfigKey::Client(ClientConfigKey::ConnectTimeout);
         let built = builder

@@ -117,6 +117,7 @@ impl S3Upload {
         if self.buffered_bytes > 0 {
             self.send_part().await?;
         }
+
         let mut attempts = 0_u32;
         let complete = |s3: AmazonS3| {
             attempts += 1;
@@ -137,6 +138,7 @@ impl S3Upload {
                 return Err(failure);
             }
         }
+
         self.id = None;
         Ok(())
     }
