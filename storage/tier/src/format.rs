@@ -165,10 +165,10 @@ pub(crate) fn unframe<T>(
     bytes: &[u8],
     body: impl FnOnce(&mut Fields<'_>) -> Option<T>,
 ) -> Result<T, Flaw> {
-    let framed = bytes.split_last_chunk::<4>();
-    let (covered, crc) = framed
-        .filter(|_| bytes.len() >= FRAME_BYTES)
-        .ok_or(Flaw::Truncated)?;
+    if bytes.len() < FRAME_BYTES {
+        return Err(Flaw::Truncated);
+    }
+    let (covered, crc) = bytes.split_last_chunk::<4>().ok_or(Flaw::Truncated)?;
     if crc32c::crc32c(covered) != u32::from_le_bytes(*crc) {
         return Err(Flaw::Checksum);
     }
@@ -182,9 +182,11 @@ pub(crate) fn unframe<T>(
         other => return Err(Flaw::Version(other)),
     }
 
-    let read = body(&mut fields);
-    read.filter(|_| fields.0.0.is_empty())
-        .ok_or(Flaw::Malformed)
+    let value = body(&mut fields).ok_or(Flaw::Malformed)?;
+    if !fields.0.0.is_empty() {
+        return Err(Flaw::Malformed);
+    }
+    Ok(value)
 }
 
 pub(crate) fn put_key(out: &mut Vec<u8>, key: Key) {

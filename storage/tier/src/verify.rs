@@ -142,8 +142,11 @@ impl<F: FnMut(Progress)> Verifier<'_, F> {
         for rounds_left in (0..ROUNDS_MAX).rev() {
             let mut round = self.round(&listing).await?;
             if !round.flaws.is_empty() {
-                let later = self.list(&Key::partition_prefix(id)).await?.remove(&id);
-                let later = later.unwrap_or_default();
+                let later = self
+                    .list(&Key::partition_prefix(id))
+                    .await?
+                    .remove(&id)
+                    .unwrap_or_default();
                 if later.newest_manifests() != listing.newest_manifests() {
                     if rounds_left > 0 {
                         (listing, flawed_before) = (later, round.flaws);
@@ -180,10 +183,15 @@ impl<F: FnMut(Progress)> Verifier<'_, F> {
     }
 
     fn record(&mut self, round: Round, listing: &Listing) {
-        let flaws = round.flaws.into_iter();
-        let flaws = flaws.map(|(key, flaw)| (key.to_string(), flaw));
+        let flaws = round
+            .flaws
+            .into_iter()
+            .map(|(key, flaw)| (key.to_string(), flaw));
         self.report.damage.extend(flaws);
-        let Some(newest) = listing.newest_seq().filter(|_| !round.is_partial) else {
+        if round.is_partial {
+            return;
+        }
+        let Some(newest) = listing.newest_seq() else {
             return;
         };
 
@@ -191,8 +199,9 @@ impl<F: FnMut(Progress)> Verifier<'_, F> {
         let unnamed = listing
             .objects
             .keys()
-            .filter(|key| !round.named.contains(key));
-        let unnamed = unnamed.filter(|key| key.seq <= newest).map(Key::to_string);
+            .filter(|key| !round.named.contains(key))
+            .filter(|key| key.seq <= newest)
+            .map(Key::to_string);
         let temporary = listing.temporary.iter().filter(|(key, _)| key.seq < newest);
         let orphans = unnamed.chain(temporary.map(|(_, name)| name.clone()));
         self.report.orphans.extend(orphans);

@@ -289,7 +289,11 @@ impl Disk {
             // The disk is sound, so only this download is not kept.
             Err(error) if is_out_of_descriptors(&error) => {
                 let mut state = self.state.lock();
-                if (state.files.peek_mut(start)).is_some_and(|cached| cached.number == number) {
+                if state
+                    .files
+                    .peek_mut(start)
+                    .is_some_and(|cached| cached.number == number)
+                {
                     state.files.remove(start);
                     self.report_size(&state);
                 }

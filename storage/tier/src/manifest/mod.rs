@@ -169,8 +169,12 @@ impl Manifest {
 
     /// Estimates the manifest's size in memory.
     pub fn size_bytes(&self) -> usize {
-        let configs = self.topic.configs.iter();
-        let configs: usize = configs.map(|(name, value)| name.len() + value.len()).sum();
+        let configs: usize = self
+            .topic
+            .configs
+            .iter()
+            .map(|(name, value)| name.len() + value.len())
+            .sum();
         let lists = size_of_val(self.pages.as_slice()) + size_of_val(self.entries.as_slice());
         size_of::<Self>() + lists + configs + self.topic.details.len()
     }
@@ -280,8 +284,8 @@ impl Manifest {
             let older: Vec<Entry> = next.entries.drain(..PAGE_ENTRIES).collect();
             let key = Key::random(env, self.partition, seq, Kind::Page);
             let bytes = page::encode(&older);
-            let summary = PageSummary::of(key, Part::of(&bytes), &older);
-            let summary = summary.filter(|summary| summary.decode(&bytes).is_ok());
+            let summary = PageSummary::of(key, Part::of(&bytes), &older)
+                .filter(|summary| summary.decode(&bytes).is_ok());
             next.pages.push(summary.ok_or(Flaw::Malformed.of(key))?);
             put_verified(store, key, bytes).await?;
         }

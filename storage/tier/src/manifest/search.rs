@@ -68,9 +68,9 @@ impl Manifest {
         let listed = || first_run.iter().chain(ending_above(&self.entries, from));
 
         let whole_pages = self.pages.iter().filter(|page| page.base >= from);
-        let whole = listed().filter(|entry| entry.base >= from);
-        let whole = whole.map(|entry| entry.max_timestamp);
-        let top = whole
+        let top = listed()
+            .filter(|entry| entry.base >= from)
+            .map(|entry| entry.max_timestamp)
             .chain(whole_pages.map(|page| page.max_timestamp))
             .max();
 

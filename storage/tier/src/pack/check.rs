@@ -58,7 +58,9 @@ impl PackCheck {
 
     /// Hashes the next bytes. Bytes after the last entry are ignored.
     pub fn update(&mut self, mut bytes: &[u8]) -> Result<(), Flaw> {
-        while let Some(expected) = self.parts.front_mut().filter(|_| !bytes.is_empty()) {
+        while !bytes.is_empty()
+            && let Some(expected) = self.parts.front_mut()
+        {
             let lacking = usize::try_from(expected.part.bytes).unwrap_or(usize::MAX);
             let (piece, rest) = bytes.split_at(lacking.min(bytes.len()));
             bytes = rest;
@@ -121,8 +123,10 @@ async fn verify_run(env: &Env, store: &dyn Store, run: &[Entry]) -> Result<(), O
         let bytes = format::get(store, key, position..until).await?;
         let is_short = (bytes.len() as u64) < until - position;
         let hash = move || check.update(&bytes).map(|()| check);
-        let hashed = env.blocking("tier-verify", hash).await;
-        let hashed = hashed.ok_or_else(|| ObjectError::Unavailable("shutting down".to_owned()))?;
+        let hashed = env
+            .blocking("tier-verify", hash)
+            .await
+            .ok_or_else(|| ObjectError::Unavailable("shutting down".to_owned()))?;
         check = hashed.map_err(|flaw| flaw.of(key))?;
         position = if is_short { end } else { until };
     }

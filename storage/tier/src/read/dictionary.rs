@@ -28,8 +28,12 @@ impl Reader {
             let len = (last - first) as usize;
             let whole = move |bytes: Bytes| (bytes.len() == len).then_some((bytes, len));
             let in_pack = place.start + first..place.start + last;
-            let page = self.cache.parsed(entry.pack, in_pack, whole).await;
-            let page = page.map_err(|fault| failure(entry, fault))?;
+            let page = self
+                .cache
+                .parsed(entry.pack, in_pack, whole)
+                .await
+                .map_err(|fault| failure(entry, fault))?;
+
             let within = (position - first) as usize..(last.min(end) - first) as usize;
             joined.extend_from_slice(&page[within]);
             position = last;

@@ -50,11 +50,13 @@ impl Segment {
     /// Builds the failure for the unreadable batches around `position`.
     fn failure(&self, fault: Fault, position: u64) -> Failure {
         let last = self.index.chunk_range(chunk_of(position)).end;
-        let after = self.index.offset_after(last.saturating_sub(1));
-        let after = after.filter(|_| fault == Fault::Corrupt);
+        let end = match self.index.offset_after(last.saturating_sub(1)) {
+            Some(after) if fault == Fault::Corrupt => after,
+            _ => self.index.offsets().end,
+        };
         Failure {
             key: self.chunked.pack,
-            end: after.unwrap_or(self.index.offsets().end),
+            end,
             fault,
         }
     }

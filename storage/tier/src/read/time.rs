@@ -84,8 +84,11 @@ impl Reader {
                 let offsets = from..entry.end;
                 let limit = search.decompressed_bytes_max;
                 let look = move || find_in_batch(&batch, sought, offsets, limit);
-                let found = self.env.blocking("tier-time", look).await;
-                let found = found.ok_or_else(|| failure(entry, Fault::stopping()))?;
+                let found = self
+                    .env
+                    .blocking("tier-time", look)
+                    .await
+                    .ok_or_else(|| failure(entry, Fault::stopping()))?;
                 best = higher(best, found.ok_or_else(|| cursor.corrupt(position))?);
                 match (best, sought) {
                     (Some(_), Sought::AtLeast(_)) => break,

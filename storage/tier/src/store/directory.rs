@@ -237,9 +237,10 @@ impl Tree<'_> {
     /// created a directory may have failed before the sync.
     fn publish(&self, temporary: &Path, path: &Path) -> io::Result<()> {
         self.fs.rename(temporary, path)?;
-        let parents = path.ancestors().skip(1);
-        let mut parents = parents.take_while(|parent| parent.starts_with(self.root));
-        parents.try_for_each(|parent| self.fs.sync_dir(parent))
+        path.ancestors()
+            .skip(1)
+            .take_while(|parent| parent.starts_with(self.root))
+            .try_for_each(|parent| self.fs.sync_dir(parent))
     }
 
     fn read(&self, path: &Path, range: Range<u64>) -> io::Result<Bytes> {
