@@ -75,12 +75,14 @@ impl Groups {
             let names = |one: &String| one.trim().eq_ignore_ascii_case(value);
             filter.is_empty() || filter.iter().any(names)
         };
+
         let terms = self.coordinator.runtime.serving_all()?;
         let groups = self.coordinator.all();
         // A term that ends removes its groups, perhaps before they were collected above.
         if terms.iter().any(|term| term.is_over()) {
             return Err(ErrorCode::CoordinatorLoadInProgress);
         }
+
         let sees =
             |resource: Resource<'_>| self.rights(caller).allows(Operation::Describe, resource);
         let sees_all = sees(Resource::Cluster);
@@ -94,6 +96,7 @@ impl Groups {
                 Some(group) => (CONSUMER, group.state_name(), Some(CONSUMER_PROTOCOL_TYPE)),
                 None => (CLASSIC, machine.state().name(), machine.protocol_type()),
             };
+
             let shown = !data.is_dead() && wanted(states, state) && wanted(types, group_type);
             shown.then(|| ListedGroup {
                 group: group.name.to_string(),
@@ -116,16 +119,19 @@ impl Groups {
             protocol: String::new(),
             members: Vec::new(),
         };
+
         let permit = self.rights(caller).group(op::Describe, group);
         let group = match permit.and_then(|permit| self.coordinator.served_group(permit)) {
             Ok(Some(group)) => group,
             Ok(None) => return without(ErrorCode::None),
             Err(error) => return without(error),
         };
+
         let data = group.data.lock();
         if data.is_dead() || data.consumer.is_some() {
             return without(ErrorCode::None);
         }
+
         let (protocol, members) = data.machine.describe();
         DescribedGroup {
             error: ErrorCode::None,
@@ -337,6 +343,7 @@ impl Coordinator {
             }
             (data.offsets.places(), data.was_stored(), may_have_state)
         };
+
         let deleting = async {
             // The share group state goes first, so that a later group with this id does not inherit
             // the state.
@@ -349,6 +356,7 @@ impl Coordinator {
             group.data.lock().machine.revive();
             return Err(error);
         }
+
         self.forget(group);
         Ok(())
     }

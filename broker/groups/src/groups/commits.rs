@@ -100,6 +100,7 @@ impl Groups {
         let coordinator = &self.coordinator;
         let rights = self.rights(caller);
         let group = coordinator.served_group(rights.group(op::Describe, group)?)?;
+
         let data = group.as_ref().map(|group| group.data.lock());
         let consumer = data.as_ref().and_then(|data| data.consumer.as_ref());
         if let Some((consumer, (id, epoch))) =
@@ -107,6 +108,7 @@ impl Groups {
         {
             consumer.check_fetch(id, epoch)?;
         }
+
         let none = OffsetTable::default();
         let table = data.as_ref().map_or(&none, |data| &data.offsets);
         let look_up = |(name, partitions): (String, Vec<PartitionIndex>)| {
@@ -126,10 +128,12 @@ impl Groups {
             hide_unstable(table, &mut found);
         }
         drop(data);
+
         if is_all {
             found.retain(|topic| rights.allows(Operation::Describe, Resource::Topic(&topic.name)));
             return Ok(found);
         }
+
         for topic in &mut found {
             if let Err(error) = rights.topic(op::Describe, &*topic.name) {
                 for partition in &mut topic.partitions {
@@ -162,6 +166,7 @@ impl Groups {
                     &mut answers,
                 )
             });
+
             let coordinator = &self.coordinator;
             coordinator.check_request(group)?;
             let group = coordinator.group(permit)?;
@@ -174,6 +179,7 @@ impl Groups {
                 let _ = sender.send(answer);
             };
             coordinator.world.spawn("offset delete", Box::pin(run));
+
             let lost = Err(ErrorCode::CoordinatorNotAvailable);
             answers.extend(receiver.await.unwrap_or(lost)?);
             Ok(answers)
@@ -334,6 +340,7 @@ impl Coordinator {
                 value: Some(value),
             });
         }
+
         let batch = match committer {
             Some(by) => Batch::Transactional(records, by.producer, by.guard),
             None => Batch::Plain(records),
@@ -343,6 +350,7 @@ impl Coordinator {
         if committer.is_none() {
             self.metrics.commits.inc_by(chunk.len() as u64);
         }
+
         let mut data = group.data.lock();
         for (one, at) in chunk.drain(..).zip(first.0..) {
             let mut committed = one.committed;
@@ -420,6 +428,7 @@ impl Coordinator {
                     places.extend(found.map(|index| (topic.name.clone(), *index)));
                     ErrorCode::None
                 };
+
                 let view = self.world.topic(&topic.name);
                 answers.push(CommitTopicAnswer {
                     name: topic.name.clone(),
@@ -431,6 +440,7 @@ impl Coordinator {
                 });
             }
         }
+
         self.write_tombstones(group, places, false).await?;
         Ok(answers)
     }

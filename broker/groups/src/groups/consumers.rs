@@ -94,18 +94,21 @@ impl Groups {
         } else {
             coordinator.group(permit)?.ok_or_else(not_found)?
         };
+
         if request.member_id.is_empty() {
             request.member_id = URL_SAFE_NO_PAD.encode(coordinator.world.env().random_uuid());
         }
         request.sort();
         truncate(&mut request.client_id);
         truncate(&mut request.client_host);
+
         let mut resetting = None;
         let mut creates = false;
         if is_share && request.is_join() && group.data.lock().is_vacant() {
             resetting = Some(group.resetting.lock().await);
             creates = Box::pin(coordinator.clear_for_creation(&group)).await?;
         }
+
         let (answer, ticket) = coordinator.act_durably(&group, |data, now| {
             if !is_share {
                 return coordinator.consumer_heartbeat(&group, data, now, &request);
@@ -117,10 +120,12 @@ impl Groups {
                     message,
                 ));
             }
+
             let context = coordinator.context_of(&group.name, now, true);
             share_group(&group, data, creates.then_some(&context))?.heartbeat(&context, &request)
         });
         drop(resetting);
+
         if answer.is_err() {
             coordinator.drop_if_vacant(&group);
         }
@@ -237,6 +242,7 @@ impl Coordinator {
         };
         let [session_ms, interval_ms] =
             keys.map(|key| key.in_force(config, catalog.group_config(group, key.name)));
+
         let assignment_ms = catalog.group_config(group, share::ASSIGNMENT_INTERVAL_CONFIG);
         let assignment_ms = assignment_ms
             .filter(|_| is_share)
@@ -264,6 +270,7 @@ impl Coordinator {
         if data.is_dead() {
             return Err(ErrorCode::CoordinatorNotAvailable.into());
         }
+
         let context = self.context(&group.name, now);
         if let Some(consumer) = data.live_consumer() {
             return consumer.heartbeat(&context, request);
@@ -271,6 +278,7 @@ impl Coordinator {
         if !request.is_join() || data.is_share() {
             return Err(other_type(false));
         }
+
         let has_members = data.machine.state() != GroupState::Empty;
         let mut consumer = if !has_members {
             ConsumerGroup::new(&context)
@@ -281,12 +289,14 @@ impl Coordinator {
                            does not allow an upgrade";
             return Err(GroupError::new(ErrorCode::GroupIdNotFound, message));
         };
+
         let answer = consumer.heartbeat(&context, request)?;
         // A conversion that the log rejects would reload all groups of the partition.
         if has_members && !fits_consumer(&group.name, consumer.state()) {
             let message = "the classic group is too large to convert to a consumer group";
             return Err(GroupError::new(ErrorCode::GroupIdNotFound, message));
         }
+
         data.consumer = Some(Box::new(consumer));
         if has_members {
             (data.machine).replace(now, None, ErrorCode::RebalanceInProgress);
@@ -304,6 +314,7 @@ impl Coordinator {
         if !self.config.consumer_migration.allows_downgrade() || !consumer.is_all_classic() {
             return;
         }
+
         let snapshot = consumer.downgraded(&self.context(&group.name, now), now.wall_ms);
         let snapshot = snapshot.filter(|snapshot| snapshot.members.len() <= self.config.size_max);
         if let Some(snapshot) = snapshot.filter(fits_classic) {

@@ -93,6 +93,7 @@ impl Coordinator {
             None if offsets.is_empty() && consumer.is_none() => return,
             None => Machine::new(self.settings, -1),
         };
+
         let mut group = Group::new(name, term.clone(), machine, offsets);
         if let Some(state) = consumer {
             let data = group.data.get_mut();
@@ -100,6 +101,7 @@ impl Coordinator {
             data.journal = Journal::new(Some(state.clone()));
             data.consumer = Some(Box::new(ConsumerGroup::restore(&context, state)));
         }
+
         let group = Arc::new(group);
         {
             let place = self.groups.entry(group.name.clone());
@@ -110,6 +112,7 @@ impl Coordinator {
             }
             place.insert(group.clone());
         }
+
         // An empty action schedules the session timeouts of the members.
         self.act(&group, |_, _| ());
     }
@@ -181,6 +184,7 @@ impl Coordinator {
         if let Some(group) = self.group(permit)? {
             return Ok(group);
         }
+
         if self.groups.len() >= GROUPS_MAX {
             self.metrics.rejected.inc();
             tracing::warn!(
@@ -192,6 +196,7 @@ impl Coordinator {
             );
             return Err(ErrorCode::CoordinatorNotAvailable);
         }
+
         let term = self.runtime.serving(name)?;
         let machine = Machine::new(self.settings, self.now().wall_ms);
         let new = Group::new(name, term.clone(), machine, OffsetTable::default());
@@ -209,6 +214,7 @@ impl Coordinator {
                 new
             }
         };
+
         if term.is_over() {
             // The task that ended the term may have removed the term's groups before this
             // insertion.
@@ -312,6 +318,7 @@ impl Coordinator {
             self.metrics.rebalances.inc_by(out.rebalances);
             tracing::debug!(group = %group.name, "rebalance started");
         }
+
         for expired in out.expired {
             self.metrics.members_expired.inc();
             tracing::info!(
@@ -322,6 +329,7 @@ impl Coordinator {
                 "removed group member that timed out"
             );
         }
+
         for effect in out.effects {
             match effect {
                 Effect::Join(token, answer) => data.answer_join(token, answer),
@@ -329,6 +337,7 @@ impl Coordinator {
                 Effect::Store(id, snapshot) => data.journal.store(id, snapshot),
             }
         }
+
         if let Some(wake) = out.wake {
             self.schedule(group, data, wake);
         }
@@ -377,6 +386,7 @@ impl Coordinator {
             tracing::error!(group = %group.name, %error, "failed to encode tombstone");
             ErrorCode::UnknownServerError
         };
+
         for chunk in places.chunks(BATCH_RECORDS_MAX) {
             let mut records = Vec::with_capacity(chunk.len());
             for (topic, partition) in chunk {
@@ -386,11 +396,13 @@ impl Coordinator {
             self.append(group, records)
                 .await
                 .map_err(coordinator_error)?;
+
             let mut data = group.data.lock();
             for (topic, partition) in chunk {
                 data.offsets.remove(topic, *partition);
             }
         }
+
         if and_group {
             let key = store::group_key(&group.name).map_err(unreadable)?;
             let tombstones = group.data.lock().journal.tombstones(&group.name);

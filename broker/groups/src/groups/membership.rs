@@ -32,6 +32,7 @@ impl Groups {
                 Ok(permit) => permit,
                 Err(error) => return JoinAnswer::rejected(error, ""),
             };
+
             let coordinator = &self.coordinator;
             let rejected = |error| JoinAnswer::rejected(error, request.member_id.clone());
             let checked = coordinator
@@ -45,6 +46,7 @@ impl Groups {
             if let Err(error) = checked {
                 return rejected(error);
             }
+
             // Only a first join creates a group, because an unknown group cannot have issued a
             // member id.
             let found = if request.member_id.is_empty() {
@@ -58,6 +60,7 @@ impl Groups {
                 Ok(group) => group,
                 Err(error) => return rejected(error),
             };
+
             tracing::debug!(
                 group = %request.group,
                 member = %request.member_id,
@@ -65,10 +68,12 @@ impl Groups {
                 reason = request.reason.as_deref().unwrap_or(""),
                 "join"
             );
+
             let request = sanitised(request);
             let prefix = request.instance_id.as_ref().unwrap_or(&request.client_id);
             let random = Uuid::from_bytes(coordinator.world.env().random_uuid());
             let new_member_id = format!("{prefix}-{random}");
+
             let (answer, ticket) = coordinator.act_durably(&group, |data, now| {
                 let (token, answer) = data.await_join();
                 if data.is_share() {
@@ -79,6 +84,7 @@ impl Groups {
                     );
                     return answer;
                 }
+
                 match data.live_consumer().map(|group| (group.is_empty(), group)) {
                     Some((false, consumer)) => {
                         let context = coordinator.context(&group.name, now);
@@ -95,14 +101,17 @@ impl Groups {
                     }
                     _ => {}
                 }
+
                 data.machine.join(now, token, &request, new_member_id);
                 answer
             });
+
             coordinator.drop_if_vacant(&group);
             self.abandon_if_closed(&group);
             if let Err(error) = durable(&group, ticket).await {
                 return JoinAnswer::rejected(error, request.member_id);
             }
+
             // A waiting request is dropped only when the coordinator stops.
             answer.await.unwrap_or_else(|_| {
                 JoinAnswer::rejected(ErrorCode::NotCoordinator, request.member_id)
@@ -182,11 +191,13 @@ impl Groups {
         if let Err(error) = coordinator.check_request(group) {
             return error;
         }
+
         let group = match coordinator.group(permit) {
             Ok(Some(group)) => group,
             Ok(None) => return ErrorCode::UnknownMemberId,
             Err(error) => return error,
         };
+
         let (code, ticket) = coordinator.act_durably(&group, |data, now| {
             let Some(consumer) = data.live_consumer() else {
                 return (data.machine).heartbeat(now, generation, member_id, instance_id);
@@ -195,6 +206,7 @@ impl Groups {
             let result = consumer.classic_heartbeat(&context, generation, member_id, instance_id);
             result.err().unwrap_or(ErrorCode::None)
         });
+
         durable(&group, ticket).await.err().unwrap_or(code)
     }
 

@@ -54,6 +54,7 @@ pub(super) fn share_group<'a>(
     if data.is_dead() {
         return Err(ErrorCode::CoordinatorNotAvailable.into());
     }
+
     if let Some(context) = creating.filter(|_| data.is_vacant()) {
         // A commit that holds the `order` lock is about to make this a classic group.
         if group.order.try_write().is_err() {
@@ -61,6 +62,7 @@ pub(super) fn share_group<'a>(
         }
         data.consumer = Some(Box::new(ConsumerGroup::new_share(context)));
     }
+
     data.live(true).ok_or_else(|| other_type(true))
 }
 
@@ -221,9 +223,11 @@ impl Groups {
                     .ok_or(ErrorCode::UnknownTopicOrPartition);
                 found.push(rights.topic(op::Read, name.as_str()).and(topic));
             }
+
             let ids: Vec<_> = found.iter().flatten().copied().collect();
             let mut deleted = coordinator.reset(group, Reset::Delete(Some(ids))).await?;
             deleted.sort_unstable();
+
             let results = found.into_iter().map(|topic| match topic {
                 Ok(topic) if deleted.binary_search(&topic).is_ok() => Ok(()),
                 Ok(_) => {

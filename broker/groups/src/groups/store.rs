@@ -147,6 +147,7 @@ pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Entry, FormatEr
             });
         }
     };
+
     reader.finish()?;
     Ok(entry)
 }
@@ -177,6 +178,7 @@ fn decode_offset(value: &[u8]) -> Result<StoredOffset, FormatError> {
             version,
         });
     }
+
     let offset = Offset(reader.i64()?);
     let leader_epoch = if version >= 3 {
         LeaderEpoch(reader.i32()?)
@@ -190,6 +192,7 @@ fn decode_offset(value: &[u8]) -> Result<StoredOffset, FormatError> {
         reader.i64()?;
     }
     reader.finish()?;
+
     Ok(StoredOffset {
         offset,
         leader_epoch,
@@ -207,11 +210,13 @@ fn decode_group(value: &[u8]) -> Result<Snapshot, FormatError> {
             version,
         });
     }
+
     let protocol_type = reader.string()?;
     let generation = reader.i32()?;
     let protocol = reader.nullable_string()?;
     let leader = reader.nullable_string()?;
     let state_since_ms = if version >= 2 { reader.i64()? } else { -1 };
+
     let count = reader.i32()?;
     let mut members = Vec::new();
     // The count may be corrupt, so no memory is reserved for it.
@@ -219,6 +224,7 @@ fn decode_group(value: &[u8]) -> Result<Snapshot, FormatError> {
         members.push(decode_member(&mut reader, version)?);
     }
     reader.finish()?;
+
     Ok(Snapshot {
         protocol_type,
         generation,
@@ -244,6 +250,7 @@ fn decode_member(reader: &mut Reader<'_>, version: i16) -> Result<SnapshotMember
         None
     };
     let session_timeout_ms = reader.i32()?;
+
     Ok(SnapshotMember {
         member_id,
         instance_id,

@@ -152,6 +152,7 @@ impl Transactions {
         let producer = transaction.producer;
         let settled = self.settle(id, producer).await;
         settled.map_err(|_| ErrorCode::CoordinatorLoadInProgress)?;
+
         let guard = partition.verification_guard(producer.id, producer.epoch);
         if !guard.is_open() {
             let verified = self.verify(transaction, (id, guard)).await;
@@ -164,6 +165,7 @@ impl Transactions {
                 }
             })?;
         }
+
         let guard = (!transaction.adds).then_some(guard);
         Ok(Committer { producer, guard })
     }
@@ -187,6 +189,7 @@ impl Groups {
             }
             Err(error) => return coordinator.reject_all(&request, error),
         };
+
         let request = Arc::new(request);
         let (sender, receiver) = oneshot::channel();
         let task = coordinator.clone();
@@ -200,6 +203,7 @@ impl Groups {
         };
         let world = &coordinator.world;
         world.spawn("transactional offset commit", Box::pin(run));
+
         receiver
             .await
             .unwrap_or_else(|_| answer_all(&request, ErrorCode::CoordinatorNotAvailable))
@@ -218,6 +222,7 @@ impl Groups {
         task.runtime.check_open()?;
         let term = task.runtime.terms.serving(index)?;
         let mut names = task.open.lock(&term, producer).await?;
+
         let (sender, receiver) = oneshot::channel();
         let run = async move {
             let appended = task.runtime.append(&term, Batch::Marker(marker)).await;
@@ -232,6 +237,7 @@ impl Groups {
         };
         let world = &self.coordinator.world;
         world.spawn("offsets marker", Box::pin(run));
+
         Ok(Box::pin(async move {
             receiver.await.unwrap_or(Err(ErrorCode::NotCoordinator))
         }))
@@ -250,6 +256,7 @@ impl Coordinator {
         let producer = committer.producer.id;
         let mut names = self.open.lock(&group.term, producer).await?;
         let _shared = group.order.read().await;
+
         self.act(group, |data, _| {
             data.check_has_commits()?;
             let member = &request.member_id;
@@ -262,6 +269,7 @@ impl Coordinator {
                     instance,
                 )?,
             }
+
             // The offsets are unstable from the moment of the check. A member that takes the
             // partitions over during the append must not read the previous offsets.
             let places = request.topics.iter().map(|topic| {
@@ -271,6 +279,7 @@ impl Coordinator {
             data.offsets.begin_write(producer, places.collect());
             Ok::<(), ErrorCode>(())
         })?;
+
         let answers = self.store_commit(group, request, Some(committer)).await;
         if group.data.lock().offsets.end_write(producer) {
             names.insert(group.name.clone());

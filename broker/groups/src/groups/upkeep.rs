@@ -73,6 +73,7 @@ impl Coordinator {
             let data = group.data.lock();
             data.offsets.expired(&data.retention(), retention_ms, &time)
         };
+
         if !find().is_empty() {
             let _alone = group.order.write().await;
             // The search is repeated, because a client may have committed or joined in the
@@ -83,6 +84,7 @@ impl Coordinator {
                 self.metrics.offsets_expired.inc_by(count);
             }
         }
+
         let is_over = {
             let data = group.data.lock();
             data.is_unused() && data.was_stored()

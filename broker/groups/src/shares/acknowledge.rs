@@ -73,6 +73,7 @@ impl Acknowledger {
             if offsets.end > window.end && !window.is_empty() {
                 return Err(ErrorCode::InvalidRequest);
             }
+
             let may_not_renew = self.renewed_until.is_none() && one.kinds.contains(&RENEW);
             // A request on another connection has acquired these records again, and has not sent
             // them yet.
@@ -82,6 +83,7 @@ impl Acknowledger {
                 return Err(ErrorCode::InvalidRecordState);
             }
         }
+
         let mut counts = Counts::default();
         for (offsets, kind) in all.iter().flat_map(runs) {
             let offsets = offsets.start.max(window.start)..offsets.end;
@@ -91,6 +93,7 @@ impl Acknowledger {
                 _ => Settlement::Done,
             };
             counts.exhausted += ledger.settle_range(id, &offsets, settlement);
+
             match kind {
                 ACCEPT => counts.accepted += count(&offsets),
                 RELEASE => counts.released += count(&offsets),

@@ -82,6 +82,7 @@ impl Sources {
             }
             return;
         }
+
         let all = self.all.iter();
         let mut all: Vec<_> = all.map(|entry| Box::pin(entry.1.wake.notified())).collect();
         poll_fn(|context| {
@@ -116,18 +117,21 @@ impl ShareExchange<'_> {
         let mut is_last = limits.wait_ms <= 0;
         let mut deadline = None;
         let bytes_min = size(limits.bytes_min.min(limits.bytes_max));
+
         loop {
             // The lookup is repeated after each wait, because a right or the leadership may have
             // been lost.
             let count = wanted.len();
             self.look_up(&mut wanted, &mut sources);
             is_last |= wanted.is_empty() || (self.has_waited && wanted.len() < count);
+
             let is_short = !is_last && bytes_min > 1 && !sources.have(bytes_min);
             let is_answered = if limits.records_max > 0 {
                 !is_short && self.acquire(&sources, limits).await
             } else {
                 sources.have(bytes_min)
             };
+
             // A session may outlast the membership, so the offsets may have been reset meanwhile.
             let now = self.group.core.env.now();
             let idle = sources
@@ -136,9 +140,11 @@ impl ShareExchange<'_> {
                 .filter(|(_, partition)| partition.note_idle(now));
             self.group
                 .check_for_reset(idle.map(|(_, partition)| partition.clone()).collect());
+
             if is_answered || is_last {
                 return;
             }
+
             (self.call.reserve)(0);
             self.has_waited = true;
             let wait = Duration::from_millis(limits.wait_ms.unsigned_abs().into());
@@ -161,6 +167,7 @@ impl ShareExchange<'_> {
             self.settings = self.group.settings();
             sources.locks_max = self.settings.locks_max;
         }
+
         let rights = self.group.core.rights(self.call.caller);
         let may_read = rights.allows(Operation::Read, Resource::Group(&self.group.id));
         wanted.retain(|id| {
@@ -181,6 +188,7 @@ impl ShareExchange<'_> {
             }
             found.is_ok()
         });
+
         // Other fetches may be waiting for a partition that this fetch drops.
         let has_failed = before.len() > sources.all.len();
         for (_, partition) in before
@@ -251,12 +259,14 @@ impl ShareExchange<'_> {
     ) -> Result<(), ErrorCode> {
         let deleted = BEGINNING..source.log_start();
         partition.with_ledger(|ledger| ledger.skip_range(partition.id, &deleted));
+
         let mut from = BEGINNING;
         let locks_max = self.settings.locks_max;
         for doublings in 0..READS_MAX {
             let Some(mut reading) = partition.begin_read(source, from, locks_max) else {
                 return Ok(());
             };
+
             let (record_bytes, batch_bytes) = reading.mean_bytes;
             let bytes = budget
                 .records_left
@@ -268,6 +278,7 @@ impl ShareExchange<'_> {
             };
             let batches = Batches::of(&chunk, reading.from).ok_or(ErrorCode::KafkaStorageError)?;
             reading.mean_bytes = batches.mean_bytes().unwrap_or(reading.mean_bytes);
+
             let Some((_, selection)) = self.selections.last_mut() else {
                 return Ok(());
             };
@@ -279,11 +290,13 @@ impl ShareExchange<'_> {
             if goes_on != Some(true) {
                 return Ok(());
             }
+
             // Another fetch may have been woken in vain for a record that was released meanwhile.
             if !selection.taken.acquired.is_empty() {
                 from = chunk.next;
             }
         }
+
         budget.is_answered = true;
         Ok(())
     }
@@ -313,6 +326,7 @@ impl ShareExchange<'_> {
                 return Ok(None);
             }
         }
+
         let chunk = match source.read(from, LeaderEpoch::NONE, bytes, true).await {
             Ok(None) if budget.is_answered => return Ok(None),
             Ok(None) => {
@@ -325,6 +339,7 @@ impl ShareExchange<'_> {
             Ok(Some(chunk)) => Ok(chunk),
             Err(error) => Err(error),
         };
+
         match chunk {
             Ok(chunk) if !is_first && chunk.bytes > bytes_left => {
                 budget.records_left = 0;

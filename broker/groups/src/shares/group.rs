@@ -204,6 +204,7 @@ impl Group {
         let select = |member: MemberId, deadline: Duration| {
             deadline < Duration::MAX && select(member, deadline)
         };
+
         let mut counts = Counts::default();
         for partition in self.partitions() {
             let mut released = 0;
@@ -214,6 +215,7 @@ impl Group {
                     exhausted += ledger.settle_range(partition.id, &offsets, settlement);
                 }
             });
+
             if released > 0 {
                 self.write(&partition);
                 partition.wake.notify_one();
@@ -222,6 +224,7 @@ impl Group {
             counts.released += released;
             counts.exhausted += exhausted;
         }
+
         counts
     }
 
@@ -391,6 +394,7 @@ impl Group {
         if let Some((_, known)) = self.states.call(&self.id, &opening(None)).await?.pop() {
             return Ok(known);
         }
+
         // The start offset is chosen only once, so the configs must be up to date.
         let current = self.core.metadata.barrier().await;
         current.map_err(|_| ErrorCode::NotController)?;
@@ -401,6 +405,7 @@ impl Group {
                 self.offset_at(partition.id, age).await?.unwrap_or(ends.end)
             }
         };
+
         let created = self
             .states
             .call(&self.id, &opening(Some(start)))

@@ -169,12 +169,14 @@ impl ShareSession {
         if request.epoch != self.epoch {
             return Err(ErrorCode::InvalidShareSessionEpoch);
         }
+
         let named = request.partitions.keys().copied();
         let is_added = |id: &PartitionId| request.fetch.is_some() && !self.partitions.contains(id);
         let added: Vec<_> = named.filter(is_added).collect();
         if self.partitions.len() + added.len() > Self::PARTITIONS_MAX {
             return Err(ErrorCode::InvalidRequest);
         }
+
         self.partitions.extend(&added);
         for id in &request.forgotten {
             self.partitions.remove(id);
@@ -185,6 +187,7 @@ impl ShareSession {
                 .limits()
                 .is_some_and(|limits| limits.records_max > 0),
         );
+
         Ok(added)
     }
 

@@ -181,14 +181,17 @@ impl Shares {
             acknowledged: BTreeMap::new(),
             selections: Vec::new(),
         };
+
         turn.acknowledge(request);
         if request.epoch == ShareSession::CLOSE {
             turn.group.leave(turn.member, false);
         }
+
         // A write finds out whether an operator has changed the offsets since the partition was opened.
         for partition in admitted.added.iter().filter_map(|id| turn.group.find(*id)) {
             turn.group.write(&partition);
         }
+
         if let Some(limits) = request.limits() {
             turn.fetch(admitted.wanted, limits).await;
         }
@@ -211,6 +214,7 @@ impl Shares {
             {
                 return Err(ErrorCode::ShareSessionLimitReached);
             }
+
             let member = Member {
                 id: MemberId(table.number()),
                 group: self.0.enter(&mut table, &request.group),
@@ -220,6 +224,7 @@ impl Shares {
             table.sessions.insert(key.clone(), member);
             self.0.metrics.sessions.inc();
         }
+
         let member = table.sessions.get_mut(&key);
         let member = member.ok_or(ErrorCode::ShareSessionNotFound)?;
         if request.epoch == ShareSession::OPEN {
@@ -228,6 +233,7 @@ impl Shares {
         }
         let added = member.session.advance(request)?;
         member.connection = connection.1;
+
         let admitted = Admitted {
             member: member.id,
             group: member.group.clone(),
@@ -236,6 +242,7 @@ impl Shares {
                 .limits()
                 .map_or_else(Vec::new, |_| member.session.wanted()),
         };
+
         if request.epoch == ShareSession::CLOSE {
             table.sessions.remove(&key);
             self.0.metrics.sessions.dec();

@@ -105,6 +105,7 @@ impl Selection {
         if (batches.all.first()).is_some_and(|first| first.offsets.start < self.batches_end) {
             return false;
         }
+
         let mut at = batches.covered.start;
         let end = batches.covered.end;
         while let Some(available) = ledger.first_available(self.id, at)
@@ -120,11 +121,13 @@ impl Selection {
                 at = data;
                 continue;
             }
+
             let throttled = self.throttled(&available);
             let (wanted, most) = self.bounds(ledger, &available, throttled);
             if wanted == 0 {
                 return false;
             }
+
             let plus = |records: usize| at.plus(i64::try_from(records).unwrap_or(i64::MAX));
             let goal = available.offsets.end.min(plus(wanted));
             let joined = rest.windows(2).take_while(|pair| {
@@ -137,6 +140,7 @@ impl Selection {
                 .end
                 .min(available.offsets.end)
                 .min(plus(most));
+
             ledger.acquire_range(self.id, &offsets, self.member);
             at = offsets.end;
             self.attach(batches.chunk, &rest[..=last], &offsets);
@@ -145,6 +149,7 @@ impl Selection {
                 return false;
             }
         }
+
         self.records_left > 0
     }
 

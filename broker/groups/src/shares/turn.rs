@@ -136,6 +136,7 @@ impl ShareExchange<'_> {
             .iter()
             .map(|pair| version(&pair.0))
             .collect();
+
         let mut awaited: Vec<_> = self.acknowledged.values().cloned().collect();
         let acquired = self.selections.iter().map(|pair| pair.0.clone());
         awaited.extend(acquired.zip(versions.iter().copied()));
@@ -149,6 +150,7 @@ impl ShareExchange<'_> {
             // After a timeout, each partition's own result is checked below.
             let _ = self.group.core.env.timeout(PATIENCE, all).await;
         }
+
         for (id, (partition, version)) in &self.acknowledged {
             self.outcomes.entry(*id).or_default().acknowledge_error = partition.failure(*version);
         }
@@ -159,6 +161,7 @@ impl ShareExchange<'_> {
                 Some(_) => undo(&partition, &selection),
             }
         }
+
         ShareResponse {
             lock_ms: self.settings.lock_ms,
             partitions: std::mem::take(&mut self.outcomes),

@@ -65,6 +65,7 @@ fn described(id: Arc<str>, state: &TransactionState) -> DescribedTransaction {
     let topics = topics.map(|topic| (topic.name.clone(), topic.indexes.iter().copied().collect()));
     let mut topics: Vec<_> = topics.collect();
     topics.sort();
+
     DescribedTransaction {
         id,
         producer: state.producer,
@@ -140,6 +141,7 @@ impl Transactions {
         {
             return vec![code; partitions.len()];
         }
+
         let marker = TransactionMarker {
             producer,
             commit: false,
@@ -157,6 +159,7 @@ impl Transactions {
         };
         let partitions: Vec<_> = partitions.iter().map(|id| (*id, ())).collect();
         let codes = self.shared.markers.write(marker, &partitions, check).await;
+
         for ((id, ()), _) in partitions
             .iter()
             .zip(&codes)

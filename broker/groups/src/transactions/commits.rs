@@ -54,6 +54,7 @@ impl Commits {
             self.window.mark_unknown();
             return;
         };
+
         let before = self.prepared.remove(&id);
         // A busy producer's completion has no record of its own. The state of the next transaction
         // includes the completion.
@@ -65,11 +66,13 @@ impl Commits {
             state => state,
         };
         self.awaited.remove(&id);
+
         let is_commit =
             |state: &TransactionState| state.status == Status::Complete(Outcome::Commit);
         if before.is_none() && !next.as_ref().is_some_and(is_commit) {
             return;
         }
+
         let found = before.zip(next);
         match (
             &mut self.window,

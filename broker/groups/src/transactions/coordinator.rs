@@ -106,6 +106,7 @@ impl Coordinator {
         if term.since.0 < epoch_min {
             return Err(ErrorCode::NotCoordinator);
         }
+
         let mut state = None;
         if let Some(entry) = self.table.get(&term, id)? {
             let _turn = self.turn(&entry).await?;
@@ -114,6 +115,7 @@ impl Coordinator {
         if term.is_over() {
             return Err(ErrorCode::NotCoordinator);
         }
+
         let code = |&partition: &PartitionId| match &state {
             Some(state) => (state.verify(producer, partition).err()).unwrap_or(ErrorCode::None),
             None => ErrorCode::InvalidProducerIdMapping,
@@ -221,6 +223,7 @@ impl Coordinator {
         if entry.is_removed() {
             return Ok(Served::Again);
         }
+
         let state = entry.state();
         let mut new_id = None;
         let (mut next, served) = loop {
@@ -246,14 +249,17 @@ impl Coordinator {
                 }
             }
         };
+
         let is_cut = self.check_gaps(entry, state.as_deref(), &mut next)?;
         let was_ongoing = state.is_some_and(|state| state.status == Status::Ongoing);
         if next.status == Status::Ongoing && !was_ongoing && self.table.open.get() >= OPEN_MAX {
             self.report(&entry.id, Limit::Open);
             return Err(ErrorCode::ConcurrentTransactions);
         }
+
         self.store(entry, Some(&next)).await?;
         self.install(entry, Arc::new(next));
+
         if is_cut {
             self.metrics.aborted.inc();
             return Err(ErrorCode::TransactionAbortable);
@@ -296,10 +302,12 @@ impl Coordinator {
         let (Ok(key), Ok(value)) = (key, value) else {
             return Err(ErrorCode::InvalidRequest);
         };
+
         let batch = Batch::Plain(vec![KeyValue { key, value }]);
         let Err(code) = self.runtime.append(&entry.term, batch).await else {
             return Ok(());
         };
+
         if code == ErrorCode::NotLeaderOrFollower {
             return Err(ErrorCode::NotCoordinator);
         }
@@ -338,6 +346,7 @@ impl Coordinator {
         let Status::Prepare(outcome) = state.status else {
             return;
         };
+
         let marker = TransactionMarker {
             producer: state.producer,
             commit: outcome == Outcome::Commit,
@@ -349,6 +358,7 @@ impl Coordinator {
         let Some(Some(spans)) = self.until_stop(delivered).await else {
             return;
         };
+
         if marker.commit {
             self.report_cuts(&entry, &state);
         }
@@ -358,6 +368,7 @@ impl Coordinator {
             return;
         };
         self.install(&entry, Arc::new(completed));
+
         let is_watched = std::mem::replace(&mut entry.slot().is_watched, true);
         drop(turn);
         if !is_watched {

@@ -29,6 +29,7 @@ impl Coordinator {
             Some(record) if is_recovering(record) => Err(ErrorCode::ConcurrentTransactions),
             record => Ok(record),
         };
+
         if next.status == Status::Ongoing && image.feature_level >= FeatureLevel::V3 {
             let is_new =
                 |id: &PartitionId| before.is_none_or(|state| !state.partitions.contains(*id));
@@ -41,6 +42,7 @@ impl Coordinator {
                 }
             }
         }
+
         if next.status != Status::Prepare(Outcome::Commit) {
             return Ok(false);
         }

@@ -118,10 +118,12 @@ impl Markers {
             if term.is_over() {
                 return None;
             }
+
             let failed = self.send(generation, marker, &partitions, &mut spans).await;
             let Some(&(first, code)) = failed.first() else {
                 return Some(spans);
             };
+
             self.retries.inc_by(failed.len() as u64);
             if env.now() >= warn_at {
                 warn_at = env.now() + WARN_AFTER;
@@ -132,6 +134,7 @@ impl Markers {
                     "failed to write a transaction marker; retrying"
                 );
             }
+
             partitions = failed.into_iter().map(|(id, _)| id).collect();
             env.sleep(pause).await;
             pause = (pause * 2).min(RETRY_PAUSE_MAX);
@@ -163,6 +166,7 @@ impl Markers {
                 None => failed.push((id, ErrorCode::LeaderNotAvailable)),
             }
         }
+
         let is_alone = by_leader.len() == 1;
         let mut calls = Vec::with_capacity(by_leader.len());
         for (leader, partitions) in by_leader {
@@ -183,6 +187,7 @@ impl Markers {
             };
             calls.push((ids, call));
         }
+
         for (ids, call) in calls {
             let codes = call.await.map(|marked: Marked| {
                 spans.extend(marked.spans);
@@ -197,6 +202,7 @@ impl Markers {
                     .filter(|(_, code)| !is_done(*code)),
             );
         }
+
         failed
     }
 
@@ -229,6 +235,7 @@ impl Markers {
             spans.push(span.map(|span| (id, span)));
             partitions.push((id, ready));
         }
+
         let check = |id: PartitionId, ready: Result<LeaderEpoch, ErrorCode>| {
             let epoch = ready?;
             let image = self.core.image();
@@ -237,6 +244,7 @@ impl Markers {
             if !record.is_some_and(|record| leads_since(record, self.core.me(), epoch)) {
                 return Err(ErrorCode::NotLeaderOrFollower);
             }
+
             let mine = (call.sender.incarnation.0, call.generation);
             let mut senders = self.senders.lock();
             let latest = senders.entry(call.sender.broker).or_default();
@@ -248,6 +256,7 @@ impl Markers {
             }
         };
         let codes = self.write(call.marker, &partitions, check).await;
+
         // A rejected marker has ended nothing. A marker that timed out is committed later.
         let is_written = |code| matches!(code, ErrorCode::None | ErrorCode::RequestTimedOut);
         let spans = spans.into_iter().zip(&codes);

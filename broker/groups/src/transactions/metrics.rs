@@ -79,6 +79,7 @@ impl Metrics {
             )?,
             torn_labels: Arc::default(),
         };
+
         metrics.torn.with_label_values(&["", "", ""]);
         for limit in [Limit::Ids, Limit::Open, Limit::Partitions] {
             metrics.rejected.with_label_values(&[limit.reason()]);

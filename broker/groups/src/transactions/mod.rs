@@ -140,6 +140,7 @@ impl Transactions {
         targets: &[(TopicRef<'_>, PartitionIndex)],
     ) -> Verified {
         let (mut verified, mut first) = self.core().begin_verification(transaction, targets).await;
+
         let mut has_ended = false;
         let mut unsettled = Vec::new();
         for id in verified.partitions() {
@@ -154,6 +155,7 @@ impl Transactions {
         for (id, code) in unsettled {
             verified.reject(id, code);
         }
+
         if !first.is_empty() {
             let codes = self.verify_all(transaction, &first).await;
             for ((id, _), code) in first.iter().zip(codes).filter(|(_, code)| !code.is_ok()) {
@@ -307,6 +309,7 @@ impl Transactions {
             partitions: partitions.iter().map(|(id, _)| *id).collect(),
             coordinator_epoch: epochs.max().unwrap_or(-1),
         };
+
         let node = check_id(transaction.id)
             .and_then(|()| shared.coordinator()?.runtime.coordinator_of(transaction.id));
         let all = |code| vec![code; partitions.len()];
@@ -316,6 +319,7 @@ impl Transactions {
                 .unwrap_or_else(|| all(ErrorCode::CoordinatorNotAvailable)),
             Err(code) => all(code),
         };
+
         let for_producer = |code| match code {
             ErrorCode::ProducerFenced => ErrorCode::InvalidProducerEpoch,
             code => code,
@@ -353,6 +357,7 @@ impl TransactionService {
         if !self.is_enabled() {
             return Err(NOT_ENABLED);
         }
+
         let log = InternalTopic::find(&self.core, STATE_TOPIC);
         let log = log.ok_or(ErrorCode::NotCoordinator)?;
         Ok(self.coordinator.get_or_init(|| {

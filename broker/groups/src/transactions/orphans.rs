@@ -110,6 +110,7 @@ impl TransactionService {
             None if self.is_silent(producer) => ("".into(), Fate::Forgotten),
             None => return Ok(false),
         };
+
         let is_whole = |last: Offset| {
             let image = self.core.image();
             let span = orphan.first..last.next();
@@ -122,12 +123,14 @@ impl TransactionService {
             Fate::Aborted => (false, None),
             Fate::Forgotten => (false, Some("outcome_unknown")),
         };
+
         // A second marker could end the producer's next transaction.
         let _alone = self.settling.lock().await;
         let now = partition.producer(producer.id);
         if now.and_then(|state| state.transaction_start) != Some(orphan.first) {
             return Ok(true);
         }
+
         let marker = TransactionMarker {
             producer: orphan.producer,
             commit,
@@ -136,6 +139,7 @@ impl TransactionService {
         };
         let targets = [(orphan.partition, ())];
         let codes = self.markers.write(marker, &targets, |_, ()| Ok(())).await;
+
         // A marker that timed out may still be committed, and would then never be reported.
         let failure = codes.into_iter().find(|code| !code.is_ok());
         if failure.is_none_or(|code| code == ErrorCode::RequestTimedOut) {
@@ -171,6 +175,7 @@ impl TransactionService {
         let Some(topic) = topic.filter(|_| image.feature_level >= FeatureLevel::V3) else {
             return Ok(None);
         };
+
         let leaders = topic
             .partitions
             .iter()
@@ -206,6 +211,7 @@ impl TransactionService {
         let Some(entry) = knowing.first() else {
             return loaded.map(|_| None);
         };
+
         let fate = entry.state().and_then(|state| state.fate(orphan));
         let fate = fate.ok_or(ErrorCode::NotCoordinator)?;
         coordinator.confirm(&entry.term).await?;

@@ -71,6 +71,7 @@ pub(super) fn value(state: &TransactionState) -> Result<Bytes, FormatError> {
         .zip(STATUSES)
         .find(|(_, status)| *status == state.status);
     out.i8(status.map_or(0, |(number, _)| number));
+
     out.compact_count(state.partitions.0.len())?;
     for (id, topic) in &state.partitions.0 {
         out.compact_string(&topic.name)?;
@@ -80,8 +81,10 @@ pub(super) fn value(state: &TransactionState) -> Result<Bytes, FormatError> {
         }
         out.tags(&[(TAG_TOPIC_ID, id.0.as_bytes().to_vec())])?;
     }
+
     out.i64(state.updated_ms);
     out.i64(state.started_ms);
+
     let id = |id: ProducerId| id.0.to_be_bytes().to_vec();
     let short = |number: i16| number.to_be_bytes().to_vec();
     let tags = [
@@ -207,6 +210,7 @@ fn decode_state(value: &[u8]) -> Result<TransactionState, FormatError> {
         ended: Ended::default(),
         has_unknown_ends: false,
     };
+
     let mut previous_id = None;
     let mut previous_epoch = None;
     reader.tags(|tag, field| {
@@ -223,6 +227,7 @@ fn decode_state(value: &[u8]) -> Result<TransactionState, FormatError> {
         Ok(())
     })?;
     reader.finish()?;
+
     let previous = previous_id.zip(previous_epoch);
     state.previous = previous.map(|(id, epoch)| Producer { id, epoch });
     Ok(state)

@@ -136,8 +136,10 @@ impl Coordinated for Coordinator {
             let records = replayed.unreadable;
             tracing::error!(records, %partition, "skipped records with an unknown format");
         }
+
         // An earlier term of the same leader epoch may have markers in flight.
         self.markers.fence_calls();
+
         let count = replayed.states.len();
         for (id, state) in replayed.states {
             let Ok(entry) = self.table.get_or_new(term, &id) else {
@@ -152,6 +154,7 @@ impl Coordinated for Coordinator {
                 self.core.spawn("transaction markers", finish);
             }
         }
+
         if count > 0 {
             tracing::info!(%partition, ids = count, "transactional ids loaded");
         }

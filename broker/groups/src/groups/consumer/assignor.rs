@@ -91,6 +91,7 @@ fn uniform(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
         });
         free.insert(topic, (pool, (0..count).map(|_| true).collect()));
     }
+
     for (at, member) in input.members.iter().enumerate() {
         for kept in member.previous {
             if let Some((pool, is_free)) = free.get_mut(&kept.topic)
@@ -102,6 +103,7 @@ fn uniform(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
             }
         }
     }
+
     // Topics with the fewest subscribers are assigned first.
     let sizes: Vec<usize> = (balance.pools.iter())
         .map(|pool| {
@@ -119,8 +121,10 @@ fn uniform(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
             }
         }
     }
+
     // Every move lowers the sum of the squared loads, so the loop ends.
     while balance.level() {}
+
     let members = balance.members.into_iter();
     members
         .map(|member| member.held.into_values().flatten().collect())

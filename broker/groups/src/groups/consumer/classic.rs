@@ -41,6 +41,7 @@ impl ConsumerGroup {
             let error = ErrorCode::MemberIdRequired;
             return Ok(JoinAnswer::rejected(error, new_member_id));
         }
+
         let id = if is_new {
             new_member_id
         } else {
@@ -49,6 +50,7 @@ impl ConsumerGroup {
         if !is_new && instance_id.is_some() {
             self.state.identify(&id, instance_id)?;
         }
+
         let topics = sorted(subscription.topics);
         let known = self.predecessor(&id, instance_id).map(|(id, _)| &**id);
         (self.check_topic_count(known, (topics.as_slice(), ""), None))
@@ -71,12 +73,14 @@ impl ConsumerGroup {
             }),
             ..Profile::default()
         };
+
         let is_outdated = self.set_profile(context, &id, profile);
         self.refresh(context, is_outdated);
         self.reconcile(context, &id, Some(&owned));
         self.touch(context, &id);
         self.end_rebalance(&id);
         self.await_rebalance(context, &id);
+
         Ok(JoinAnswer {
             error: ErrorCode::None,
             generation: self.state.member(&id)?.current.epoch,
@@ -97,6 +101,7 @@ impl ConsumerGroup {
         if protocols.len() > MEMBER_PROTOCOLS_MAX || bytes > SUBSCRIPTION_BYTES_MAX {
             return Err(ErrorCode::InvalidRequest);
         }
+
         let is_common = protocols.iter().any(|(name, _)| self.all_support(name));
         let first = protocols.first();
         first
@@ -128,11 +133,13 @@ impl ConsumerGroup {
         {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }
+
         // This response tells a member which partitions to revoke, even if the target is outdated.
         let current = &member.current;
         if current.epoch < self.state.assignment_epoch && current.progress != Progress::Unrevoked {
             return Err(ErrorCode::RebalanceInProgress);
         }
+
         let topics = by_topic(&current.assigned_partitions(), &*context.catalog);
         let answer = SyncAnswer {
             error: ErrorCode::None,
@@ -141,6 +148,7 @@ impl ConsumerGroup {
             assignment: subscription::assignment(metadata, &topics)
                 .map_err(|_| ErrorCode::UnknownServerError)?,
         };
+
         self.touch(context, id);
         self.end_rebalance(id);
         Ok(answer)

@@ -52,6 +52,7 @@ impl ShareHeartbeat {
         if self.epoch == JOIN_EPOCH && self.topics.as_ref().is_none_or(Vec::is_empty) {
             return invalid(format!("member epoch {JOIN_EPOCH} requires topic names"));
         }
+
         let request = ConsumerHeartbeat {
             group: self.group,
             member_id: self.member_id,
@@ -76,6 +77,8 @@ impl ConsumerHeartbeat {
     /// the broker offers.
     pub fn check(&self, assignors: &[Assignor]) -> Result<(), GroupError> {
         let invalid = |message: String| Err(GroupError::new(ErrorCode::InvalidRequest, message));
+
+        // A member may join without an id.
         let has_id = !self.member_id.is_empty() || self.epoch != JOIN_EPOCH;
         let texts = [
             ("member id", Some(&self.member_id).filter(|_| has_id)),
@@ -90,12 +93,14 @@ impl ConsumerHeartbeat {
                 ));
             }
         }
+
         if let Some(missing) = self.missing() {
             return invalid(format!("member epoch {} requires {missing}", self.epoch));
         }
         if self.epoch < STATIC_LEAVE_EPOCH {
             return invalid(format!("invalid member epoch {}", self.epoch));
         }
+
         let topics = self.topics.as_deref().unwrap_or_default();
         let bytes: usize = topics.iter().map(String::len).sum();
         if topics.len() > TOPICS_MAX || bytes > SUBSCRIPTION_BYTES_MAX {
@@ -104,6 +109,7 @@ impl ConsumerHeartbeat {
                  {SUBSCRIPTION_BYTES_MAX} bytes in all"
             ));
         }
+
         let offered = || assignors.iter().map(|assignor| assignor.name());
         match &self.assignor {
             Some(name) if !offered().any(|known| known == name) => {
@@ -285,6 +291,7 @@ impl ConsumerGroup {
                     let message = "the member id belongs to a member with another instance id";
                     return Err(GroupError::new(ErrorCode::InvalidRequest, message));
                 }
+
                 let holder = holder.clone();
                 let mut member = member.clone();
                 self.remove(&holder);
@@ -293,6 +300,7 @@ impl ConsumerGroup {
                 member
             }
         };
+
         self.edit().members.insert(id.into(), member);
         Ok(())
     }
@@ -330,11 +338,13 @@ impl ConsumerGroup {
         {
             return Ok(());
         }
+
         let others = members.iter().filter(|(id, _)| Some(&***id) != known);
         let mut distinct: BTreeSet<_> = others
             .map(|(_, member)| member.profile.subscription())
             .collect();
         distinct.insert(subscription);
+
         let matched = |regex: &str| match resolved {
             Some(resolved) if resolved.regex == regex => resolved.topics.len(),
             _ => self
@@ -349,6 +359,7 @@ impl ConsumerGroup {
         if counts.sum::<usize>() <= GROUP_TOPICS_MAX {
             return Ok(());
         }
+
         let message = format!(
             "the distinct subscriptions of a group may have at most {GROUP_TOPICS_MAX} topics in all"
         );

@@ -32,6 +32,7 @@ impl ConsumerGroup {
         if members.len() > context.size_max {
             return Err(rejected("it has too many members"));
         }
+
         let epoch = classic.generation().max(FIRST_EPOCH);
         let mut state = ConsumerGroupState {
             epoch,
@@ -43,6 +44,7 @@ impl ConsumerGroup {
             let member = upgraded_member(context, epoch, stored, protocols).map_err(rejected)?;
             state.members.insert(id, member);
         }
+
         drop_false_claims(&mut state);
         Ok(Self::restore(context, Arc::new(state)))
     }
@@ -59,6 +61,7 @@ impl ConsumerGroup {
         let first = members.values().next()?.profile.classic.as_ref()?;
         let mut protocols = first.protocols.iter().map(|(name, _)| name);
         let protocol = protocols.find(|name| self.all_support(name))?;
+
         let stored = members.iter().map(|(id, member)| {
             let profile = &member.profile;
             let classic = member.profile.classic.as_ref()?;
@@ -75,6 +78,7 @@ impl ConsumerGroup {
                 assignment: subscription::assignment(metadata, &topics).ok()?,
             })
         });
+
         Some(Snapshot {
             protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(),
             // This is the generation of the reconciled members, which can commit before rejoining.
@@ -103,10 +107,12 @@ fn upgraded_member(
     if !user_data.is_empty() {
         return Err("it uses a custom assignor that sends data to the members");
     }
+
     let assigned = partition_ids(&assigned, &*context.catalog);
     // A cooperative member may still be revoking the partitions that it owned at its last join.
     let mut revoking = partition_ids(&subscription.owned, &*context.catalog);
     revoking.retain(|partition| assigned.binary_search(partition).is_err());
+
     Ok(Member {
         profile: Arc::new(Profile {
             instance_id: stored.instance_id,

@@ -273,6 +273,7 @@ impl ConsumerGroup {
         if epoch < 0 && (self.is_empty() || (is_transactional && is_anonymous)) {
             return Ok(());
         }
+
         let member = self.state.member(&request.member_id)?;
         let current = &member.current;
         let is_held = |topic: &str, index: PartitionIndex| {
@@ -292,6 +293,7 @@ impl ConsumerGroup {
                 partitions.all(|partition| is_held(&topic.name, partition.index))
             })
         };
+
         if epoch == current.epoch || (epoch < current.epoch && holds_all()) {
             Ok(())
         } else if is_transactional || member.is_classic() {
@@ -341,6 +343,7 @@ impl ConsumerGroup {
                 });
             }
         }
+
         if !late.is_empty() {
             self.refresh(context, true);
         }

@@ -95,11 +95,13 @@ impl ConsumerGroup {
                 previous: &member.target,
             });
         }
+
         let targets = if state.is_share {
             simple::assign(&input)
         } else {
             assignor::assign(self.assignor(context), &input)
         };
+
         let state = self.edit();
         state.assignment_epoch = state.epoch;
         for (member, target) in state.members.values_mut().zip(targets) {
@@ -118,6 +120,7 @@ impl ConsumerGroup {
             self.assigned_at = Some(context.now);
             self.compute_target(context);
         }
+
         let Some(member) = self.state.members.get(id) else {
             return;
         };
@@ -125,6 +128,7 @@ impl ConsumerGroup {
             let is_owned = |id| owned.is_none_or(|owned| owned.binary_search(id).is_ok());
             held.iter().any(|(id, _)| is_owned(id))
         };
+
         let current = &*member.current;
         let next = match current.progress {
             Progress::Stable if current.epoch == self.state.assignment_epoch => return,
@@ -149,6 +153,7 @@ impl ConsumerGroup {
                 }
             }
         };
+
         self.set_current(id, next);
     }
 
@@ -158,6 +163,7 @@ impl ConsumerGroup {
         let names = self.state.topics_of(&member.profile);
         let views = names.filter_map(|name| context.catalog.topic(name));
         let subscribed: BTreeSet<_> = views.map(|view| view.id).collect();
+
         let mut next = MemberAssignment::clone(&member.current);
         let is_dropped = |(id, _): &mut (PartitionId, i32)| !subscribed.contains(&id.topic);
         (next.revoking).extend(next.assigned.extract_if(.., is_dropped));

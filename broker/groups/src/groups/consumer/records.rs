@@ -161,6 +161,7 @@ fn encode_value(value: &Value, is_share: bool) -> Result<Bytes, FormatError> {
     let mut writer = Writer::default();
     let mut tags = Tags::new();
     writer.i16(VALUE_VERSION);
+
     match value {
         Value::Group { epoch, topics_hash } => {
             writer.i32(*epoch);
@@ -192,6 +193,7 @@ fn encode_value(value: &Value, is_share: bool) -> Result<Bytes, FormatError> {
             writer.i64(0);
         }
     }
+
     writer.tags(&tags)?;
     Ok(writer.finish())
 }
@@ -286,6 +288,7 @@ fn decode_value(kind: i16, is_share: bool, value: &[u8]) -> Result<Value, Format
         let what = "consumer group";
         return Err(FormatError::Version { what, version });
     }
+
     let mut value = match kind {
         GROUP => Value::Group {
             epoch: reader.i32()?,
@@ -305,6 +308,7 @@ fn decode_value(kind: i16, is_share: bool, value: &[u8]) -> Result<Value, Format
             Value::Regex(topics)
         }
     };
+
     reader.tags(|tag, field| {
         match (tag, &mut value) {
             _ if is_share => {}

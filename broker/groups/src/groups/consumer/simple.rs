@@ -27,6 +27,7 @@ pub(super) fn assign(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
             previous.entry(*partition).or_default().push(place);
         }
     }
+
     let mut classes = BTreeMap::<Vec<usize>, Vec<PartitionId>>::new();
     for ((topic, count), subscriptions) in topics(input) {
         let partitions = (0..count)
@@ -34,6 +35,7 @@ pub(super) fn assign(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
             .map(|index| PartitionId { topic, index });
         classes.entry(subscriptions).or_default().extend(partitions);
     }
+
     let mut targets = vec![Vec::new(); input.members.len()];
     for (subscriptions, partitions) in classes {
         let members = subscriptions
@@ -46,6 +48,7 @@ pub(super) fn assign(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
             }
         }
     }
+
     targets.into_iter().map(sorted).collect()
 }
 
@@ -61,6 +64,7 @@ fn spread(
     let members = loads.len().max(1);
     let share = places / members;
     let mut spare = places % members;
+
     let mut assigned = Holders::new();
     for partition in partitions {
         let holders = assigned.entry(*partition).or_default();
@@ -76,6 +80,7 @@ fn spread(
             }
         }
     }
+
     let mut by_load: BTreeSet<_> = loads
         .into_iter()
         .map(|(member, load)| (load, member))
@@ -91,6 +96,7 @@ fn spread(
             holders.push(member);
         }
     }
+
     assigned
 }
 

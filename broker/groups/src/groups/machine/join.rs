@@ -49,6 +49,7 @@ impl Machine {
         if self.state == GroupState::Dead {
             return Err(rejected(ErrorCode::CoordinatorNotAvailable));
         }
+
         // A non-member must not change the group, not even by exceeding the size limit.
         let is_pending = self.pending.contains_key(&request.member_id);
         if !request.member_id.is_empty() && !is_pending {
@@ -59,6 +60,7 @@ impl Machine {
             // Static members never get a pending id.
             return Err(rejected(ErrorCode::UnknownMemberId));
         }
+
         if !self.has_room_for(request) {
             if !request.member_id.is_empty() {
                 self.pending.remove(&request.member_id);
@@ -70,6 +72,7 @@ impl Machine {
         if !self.is_compatible(request) {
             return Err(rejected(ErrorCode::InconsistentGroupProtocol));
         }
+
         if request.member_id.is_empty() {
             self.join_without_id(now, token, request, new_member_id)
         } else if is_pending {
@@ -134,14 +137,17 @@ impl Machine {
             self.replace_static(now, token, request, holder, new_member_id);
             return Ok(());
         }
+
         if request.instance_id.is_some() || !request.require_member_id {
             self.add_member(now, token, request, new_member_id);
             return Ok(());
         }
+
         // KIP-394: a client whose first answer gets lost must not leave a member behind.
         if self.pending.len() >= PENDING_MEMBERS_MAX {
             return Err(Rejected(ErrorCode::GroupMaxSizeReached, String::new()));
         }
+
         let timeout_ms = u64::try_from(request.session_timeout_ms).unwrap_or(0);
         let timeout = std::time::Duration::from_millis(timeout_ms);
         let deadline = now.mono.saturating_add(timeout);
@@ -190,6 +196,7 @@ impl Machine {
             self.out.join(token, self.join_answer(id));
             return;
         }
+
         if let Some(member) = self.members.get_mut(id) {
             member.update(request);
             if let Some(older) = member.awaiting_join.replace(token) {
@@ -199,6 +206,7 @@ impl Machine {
                     .join(older, JoinAnswer::rejected(error, id.clone()));
             }
         }
+
         self.touch(now, id);
         self.rebalance(now);
     }

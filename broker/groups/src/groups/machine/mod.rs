@@ -166,10 +166,12 @@ impl Machine {
         if snapshot.members.is_empty() {
             return machine;
         }
+
         machine.state = GroupState::Stable;
         machine.protocol = snapshot.protocol;
         let is_converted = snapshot.leader.is_none();
         machine.leader = snapshot.leader;
+
         let protocol = machine.protocol.clone().unwrap_or_default();
         for stored in snapshot.members {
             let member = Member::restored(stored, &protocol, machine.next_arrival);
@@ -181,6 +183,7 @@ impl Machine {
             }
             machine.members.insert(member.id.clone(), member);
         }
+
         // A leader that is not a member would leave the group without anyone to assign.
         if !machine
             .leader
@@ -189,6 +192,7 @@ impl Machine {
         {
             machine.leader = machine.oldest_member(|_| true);
         }
+
         let ids: Vec<String> = machine.members.keys().cloned().collect();
         for id in ids {
             machine.touch(now, &id);

@@ -27,12 +27,14 @@ impl Machine {
             // connected.
             self.expire(id, "session_timeout");
         }
+
         if dead.is_empty() {
             // The rebalance may have waited only for a pending member.
             self.try_complete(now);
         } else {
             self.settle(now);
         }
+
         if let Some(phase) = self.join_phase
             && phase.deadline <= now.mono
         {
@@ -150,10 +152,12 @@ impl Machine {
         for id in absent {
             self.expire(&id, "rebalance_timeout");
         }
+
         if self.members.is_empty() {
             self.become_empty(now);
             return;
         }
+
         if !self.elect_leader_among_joined() {
             // Only absent static members are left. The group waits until their sessions expire or a
             // member joins.
@@ -168,13 +172,16 @@ impl Machine {
             self.out.wake_at(phase.deadline);
             return;
         }
+
         self.join_phase = None;
         self.generation = self.generation.saturating_add(1);
         self.protocol = self.select_protocol();
         self.enter(GroupState::CompletingRebalance, now);
+
         let deadline = now.mono.saturating_add(self.rebalance_timeout());
         self.sync_deadline = Some(deadline);
         self.out.wake_at(deadline);
+
         let ids: Vec<String> = self.members.keys().cloned().collect();
         for id in ids {
             self.enter_generation(now, &id);

@@ -31,6 +31,7 @@ impl Machine {
     ) -> Result<Option<Bytes>, ErrorCode> {
         let id = &request.member_id;
         self.check_generation(id, request.instance_id.as_deref(), request.generation)?;
+
         let differs = |given: &Option<String>, ours: &Option<String>| {
             given
                 .as_ref()
@@ -41,6 +42,7 @@ impl Machine {
         {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }
+
         match self.state {
             GroupState::Empty | GroupState::Dead => Err(ErrorCode::UnknownMemberId),
             GroupState::PreparingRebalance => Err(ErrorCode::RebalanceInProgress),
@@ -152,10 +154,12 @@ impl Machine {
         else {
             return;
         };
+
         // If a rebalance has started, this join waits for the rebalance like any other join.
         if self.state != GroupState::Stable || generation != self.generation {
             return;
         }
+
         let waits = self.members.get_mut(&member_id).is_some_and(|member| {
             let waits = member.awaiting_join == Some(token);
             if waits {
@@ -166,6 +170,7 @@ impl Machine {
         if !waits {
             return;
         }
+
         if let Err(error) = result {
             self.members.remove(&member_id);
             let before = *before;
@@ -182,6 +187,7 @@ impl Machine {
             self.out.join(token, JoinAnswer::rejected(error, ""));
             return;
         }
+
         let mut answer = self.join_answer(&member_id);
         if supports_skip_assignment {
             answer.skip_assignment = self.is_leader(&member_id);
@@ -191,6 +197,7 @@ impl Machine {
             answer.leader = leader_before.unwrap_or_default();
             answer.members = Vec::new();
         }
+
         self.touch(now, &member_id);
         self.out.join(token, answer);
     }

@@ -118,6 +118,7 @@ impl Coordinator {
         let mut sweep = core.env.sleep_until_tick(SWEEP_INTERVAL);
         let mut jobs = Vec::new();
         let mut answers = Vec::new();
+
         loop {
             tokio::select! {
                 biased;
@@ -132,6 +133,7 @@ impl Coordinator {
             if term.is_over() {
                 return;
             }
+
             table.is_only_replica = self.log.is_only_here(term.index);
             let image = core.image();
             let partitions_of = |id| {
@@ -153,6 +155,7 @@ impl Coordinator {
                 answers.push((job.answer, answer));
             }
             drop(image);
+
             let stored = self.store(&term, &mut table).await;
             for (sender, answer) in answers.drain(..) {
                 let _ = sender.send(stored.and(answer));

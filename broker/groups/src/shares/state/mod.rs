@@ -229,6 +229,7 @@ impl ShareStateService {
         if !has_share_groups(&self.core.image()) {
             return Err(ErrorCode::UnsupportedVersion);
         }
+
         let _creating = self.creating.lock().await;
         let partitions = self.core.config.group.share_state_partitions;
         match InternalTopic::create(&self.core, STATE_TOPIC, partitions).await {
@@ -249,6 +250,7 @@ impl ShareStateService {
                 "failed to create internal topic"
             ),
         }
+
         self.coordinator().ok_or(ErrorCode::CoordinatorNotAvailable)
     }
 
@@ -261,6 +263,7 @@ impl ShareStateService {
         if node == self.core.node_id() {
             return coordinator.serve(group.clone(), request.clone()).await;
         }
+
         let access = self.core.access();
         let peers = access.ok_or(ErrorCode::CoordinatorNotAvailable)?.peers();
         let body = rpc::encode_call(group, request);

@@ -57,6 +57,7 @@ impl ShareStateTable {
         partitions_of: impl Fn(TopicId) -> u32,
     ) -> Answer {
         self.check_mark(group, &request)?;
+
         let mut states = Vec::new();
         match request {
             Request::Open {
@@ -68,6 +69,7 @@ impl ShareStateTable {
                 let key = (group.clone(), partition);
                 let known = self.get(&key).cloned();
                 self.check_room(usize::from(known.is_none()))?;
+
                 let new = || {
                     let first = self.first_partitions(group, partition.topic);
                     let is_added =
@@ -106,6 +108,7 @@ impl ShareStateTable {
                 let new = starts.iter();
                 let new = new.filter(|(id, _)| self.get(&(group.clone(), *id)).is_none());
                 self.check_room(new.count())?;
+
                 for (id, start) in starts {
                     let first = self.first_partitions(group, id.topic);
                     let count = first.unwrap_or_else(|| partitions_of(id.topic));
@@ -122,6 +125,7 @@ impl ShareStateTable {
                 states.extend(self.of_group(group).into_keys().filter(is_named).map(named));
                 let keys = states.iter().map(|(id, _)| ((group.clone(), *id), None));
                 self.staged.extend(keys);
+
                 // Only an append proves that no successor has a state that this table lacks.
                 if states.is_empty() && !self.is_only_replica {
                     let topic = TopicId(Uuid::nil());
@@ -131,6 +135,7 @@ impl ShareStateTable {
                 }
             }
         }
+
         Ok(states)
     }
 

@@ -294,10 +294,12 @@ impl TransactionState {
         if !is_retry && current.is_some_and(|current| current != self.producer) {
             return Err(ErrorCode::ProducerFenced);
         }
+
         if self.status == Status::Ongoing {
             let aborted = self.prepare_bumped(Outcome::Abort, current, inputs);
             return Ok(aborted.map_or(Step::NeedsId, Step::Fence));
         }
+
         let producer = match (self.producer.bumped(), inputs.new_id) {
             _ if is_retry => self.producer,
             (bumped, _) if !bumped.is_exhausted() => bumped,
@@ -332,6 +334,7 @@ impl TransactionState {
         inputs: Inputs,
     ) -> Result<Step, ErrorCode> {
         self.check_writer(producer)?;
+
         let is_ongoing = self.status == Status::Ongoing;
         let new = added.ids().filter(|id| !self.partitions.contains(*id));
         let new = new.count();
@@ -341,6 +344,7 @@ impl TransactionState {
         if self.partitions.len() + new > TRANSACTION_PARTITIONS_MAX {
             return Err(ErrorCode::PolicyViolation);
         }
+
         let mut next = Self {
             previous: None,
             status: Status::Ongoing,
@@ -386,16 +390,19 @@ impl TransactionState {
         } else {
             !bumps && producer == self.producer
         };
+
         match decided {
             Some(decided) if is_retry && decided == outcome => return Ok(Step::Done),
             Some(_) if is_retry => return Err(ErrorCode::InvalidTxnState),
             _ => self.check_writer(producer)?,
         }
+
         // A client of version 2 cannot know whether a failed Produce began a transaction.
         let aborts_nothing = bumps && outcome == Outcome::Abort;
         if self.status != Status::Ongoing && !aborts_nothing {
             return Err(ErrorCode::InvalidTxnState);
         }
+
         if !bumps {
             return Ok(Step::Store(self.prepare(outcome, inputs)));
         }
