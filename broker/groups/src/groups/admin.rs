@@ -86,8 +86,10 @@ impl Groups {
         let sees =
             |resource: Resource<'_>| self.rights(caller).allows(Operation::Describe, resource);
         let sees_all = sees(Resource::Cluster);
-        let groups = groups.into_iter();
-        let visible = groups.filter(|group| sees_all || sees(Resource::Group(&group.name)));
+        let visible = groups
+            .into_iter()
+            .filter(|group| sees_all || sees(Resource::Group(&group.name)));
+
         let listed = visible.filter_map(|group| {
             let data = group.data.lock();
             let machine = &data.machine;
@@ -228,8 +230,10 @@ impl Groups {
 
     /// Returns the metric label of each consumer group and share group whose lag is reported, by id.
     pub fn lag_labels(&self) -> BTreeMap<String, String> {
-        let ids = self.commits().map(|(group, _)| group.name.to_string());
-        let ids = ids.chain(self.share_group_ids());
+        let ids = self
+            .commits()
+            .map(|(group, _)| group.name.to_string())
+            .chain(self.share_group_ids());
         ids.map(|id| (id.clone(), label(&id))).collect()
     }
 

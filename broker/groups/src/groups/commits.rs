@@ -169,8 +169,10 @@ impl Groups {
 
             let coordinator = &self.coordinator;
             coordinator.check_request(group)?;
-            let group = coordinator.group(permit)?;
-            let group = group.ok_or(ErrorCode::GroupIdNotFound)?;
+            let group = coordinator
+                .group(permit)?
+                .ok_or(ErrorCode::GroupIdNotFound)?;
+
             let (sender, receiver) = oneshot::channel();
             let task = coordinator.clone();
             let run = async move {
@@ -345,8 +347,10 @@ impl Coordinator {
             Some(by) => Batch::Transactional(records, by.producer, by.guard),
             None => Batch::Plain(records),
         };
-        let first = self.append_batch(group, batch).await;
-        let first = first.map_err(coordinator_error)?;
+        let first = self
+            .append_batch(group, batch)
+            .await
+            .map_err(coordinator_error)?;
         if committer.is_none() {
             self.metrics.commits.inc_by(chunk.len() as u64);
         }
@@ -401,9 +405,10 @@ impl Coordinator {
             let machine = &data.machine;
             let in_use = match machine.state() {
                 GroupState::Dead => return Err(ErrorCode::GroupIdNotFound),
-                GroupState::Empty => {
-                    (data.consumer.as_ref()).map(|group| Some(group.subscribed_topics()))
-                }
+                GroupState::Empty => data
+                    .consumer
+                    .as_ref()
+                    .map(|group| Some(group.subscribed_topics())),
                 _ if machine.protocol_type() == Some("consumer") => {
                     Some(machine.subscribed_topics())
                 }

@@ -164,7 +164,9 @@ impl Groups {
         let group = self.coordinator.group_unchecked(group).ok().flatten();
         group.is_some_and(|group| {
             let data = group.data.lock();
-            (data.consumer.as_ref()).is_some_and(|group| group.has_consumer(member_id))
+            data.consumer
+                .as_ref()
+                .is_some_and(|group| group.has_consumer(member_id))
         })
     }
 
@@ -243,17 +245,24 @@ impl Coordinator {
         let [session_ms, interval_ms] =
             keys.map(|key| key.in_force(config, catalog.group_config(group, key.name)));
 
-        let assignment_ms = catalog.group_config(group, share::ASSIGNMENT_INTERVAL_CONFIG);
-        let assignment_ms = assignment_ms
-            .filter(|_| is_share)
-            .and_then(|ms| ms.parse().ok());
+        let assignment_ms = if is_share {
+            catalog
+                .group_config(group, share::ASSIGNMENT_INTERVAL_CONFIG)
+                .and_then(|ms| ms.parse().ok())
+        } else {
+            None
+        };
+
         Context {
             assignment_interval: Duration::from_millis(assignment_ms.unwrap_or(0)),
             now: now.mono,
             session_timeout: Duration::from_millis(session_ms.unsigned_abs().into()),
             heartbeat_interval_ms: interval_ms,
             size_max: size_max.min(MEMBERS_MAX),
-            assignor: *(config.consumer_assignors.first()).unwrap_or(&Assignor::Uniform),
+            assignor: *config
+                .consumer_assignors
+                .first()
+                .unwrap_or(&Assignor::Uniform),
             catalog,
         }
     }
@@ -299,7 +308,8 @@ impl Coordinator {
 
         data.consumer = Some(Box::new(consumer));
         if has_members {
-            (data.machine).replace(now, None, ErrorCode::RebalanceInProgress);
+            data.machine
+                .replace(now, None, ErrorCode::RebalanceInProgress);
             data.journal.migrate(None);
             tracing::info!(group = %group.name, "converted classic group to consumer group");
         }
@@ -315,12 +325,14 @@ impl Coordinator {
             return;
         }
 
-        let snapshot = consumer.downgraded(&self.context(&group.name, now), now.wall_ms);
-        let snapshot = snapshot.filter(|snapshot| snapshot.members.len() <= self.config.size_max);
+        let snapshot = consumer
+            .downgraded(&self.context(&group.name, now), now.wall_ms)
+            .filter(|snapshot| snapshot.members.len() <= self.config.size_max);
         if let Some(snapshot) = snapshot.filter(fits_classic) {
             data.consumer = None;
             data.journal.migrate(Some(snapshot.clone()));
-            (data.machine).replace(now, Some(snapshot), ErrorCode::RebalanceInProgress);
+            data.machine
+                .replace(now, Some(snapshot), ErrorCode::RebalanceInProgress);
             tracing::info!(group = %group.name, "converted consumer group to classic group");
         }
     }

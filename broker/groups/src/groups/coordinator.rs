@@ -88,10 +88,12 @@ impl Coordinator {
         let mut offsets = stored.offsets;
         offsets.bind(|topic| self.world.topic(topic).map(|view| view.id));
         let consumer = stored.consumer.exists().then(|| Arc::new(stored.consumer));
-        let machine = match stored.classic.filter(|_| consumer.is_none()) {
-            Some(snapshot) => Machine::restore(self.settings, self.now(), snapshot),
+        let machine = match stored.classic {
+            Some(snapshot) if consumer.is_none() => {
+                Machine::restore(self.settings, self.now(), snapshot)
+            }
             None if offsets.is_empty() && consumer.is_none() => return,
-            None => Machine::new(self.settings, -1),
+            _ => Machine::new(self.settings, -1),
         };
 
         let mut group = Group::new(name, term.clone(), machine, offsets);
@@ -166,8 +168,11 @@ impl Coordinator {
     /// fails if this node cannot know.
     pub(super) fn group_unchecked(&self, name: &str) -> Result<Option<Arc<Group>>, ErrorCode> {
         let term = self.runtime.serving(name)?;
-        let found = self.groups.get(name).map(|group| group.clone());
-        let found = found.filter(|group| Arc::ptr_eq(&group.term, &term));
+        let found = self
+            .groups
+            .get(name)
+            .map(|group| group.clone())
+            .filter(|group| Arc::ptr_eq(&group.term, &term));
         match found {
             // The group may have been removed when the term ended.
             None if term.is_over() => Err(ErrorCode::NotCoordinator),
@@ -199,8 +204,12 @@ impl Coordinator {
 
         let term = self.runtime.serving(name)?;
         let machine = Machine::new(self.settings, self.now().wall_ms);
-        let new = Group::new(name, term.clone(), machine, OffsetTable::default());
-        let new = Arc::new(new);
+        let new = Arc::new(Group::new(
+            name,
+            term.clone(),
+            machine,
+            OffsetTable::default(),
+        ));
         let group = match self.groups.entry(new.name.clone()) {
             Entry::Occupied(entry) if Arc::ptr_eq(&entry.get().term, &term) => entry.get().clone(),
             // The entry belongs to the next term.
@@ -405,8 +414,8 @@ impl Coordinator {
 
         if and_group {
             let key = store::group_key(&group.name).map_err(unreadable)?;
-            let tombstones = group.data.lock().journal.tombstones(&group.name);
-            let mut tombstones = tombstones.map_err(unreadable)?;
+            let encoded = group.data.lock().journal.tombstones(&group.name);
+            let mut tombstones = encoded.map_err(unreadable)?;
             tombstones.push(KeyValue { key, value: None });
             self.append(group, tombstones)
                 .await

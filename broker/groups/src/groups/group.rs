@@ -139,7 +139,9 @@ impl GroupData {
     }
 
     fn has_consumers(&self) -> bool {
-        (self.consumer.as_ref()).is_some_and(|group| !group.is_empty())
+        self.consumer
+            .as_ref()
+            .is_some_and(|group| !group.is_empty())
     }
 
     /// The consumer group, unless it is deleted.
@@ -150,12 +152,15 @@ impl GroupData {
     /// The share group if `is_share`, or else the consumer group. `None` if the group is deleted or
     /// of another type.
     pub(crate) fn live(&mut self, is_share: bool) -> Option<&mut ConsumerGroup> {
-        let is_found = !self.is_dead() && self.is_share() == is_share;
-        self.consumer.as_deref_mut().filter(|_| is_found)
+        if self.is_dead() || self.is_share() != is_share {
+            return None;
+        }
+
+        self.consumer.as_deref_mut()
     }
 
     pub(crate) fn is_share(&self) -> bool {
-        (self.consumer.as_ref()).is_some_and(|group| group.is_share())
+        self.consumer.as_ref().is_some_and(|group| group.is_share())
     }
 
     /// Fails with GROUP_ID_NOT_FOUND for a share group, which has no committed offsets.

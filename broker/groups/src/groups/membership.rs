@@ -97,7 +97,8 @@ impl Groups {
                     // A new member converts an empty consumer group.
                     Some((true, _)) if request.member_id.is_empty() => {
                         data.consumer = None;
-                        (data.machine).replace(now, None, ErrorCode::RebalanceInProgress);
+                        data.machine
+                            .replace(now, None, ErrorCode::RebalanceInProgress);
                     }
                     _ => {}
                 }
@@ -200,7 +201,9 @@ impl Groups {
 
         let (code, ticket) = coordinator.act_durably(&group, |data, now| {
             let Some(consumer) = data.live_consumer() else {
-                return (data.machine).heartbeat(now, generation, member_id, instance_id);
+                return data
+                    .machine
+                    .heartbeat(now, generation, member_id, instance_id);
             };
             let context = coordinator.context(&group.name, now);
             let result = consumer.classic_heartbeat(&context, generation, member_id, instance_id);

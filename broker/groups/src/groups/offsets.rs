@@ -79,7 +79,11 @@ impl OffsetTable {
     /// Commits or drops the producer's pending offsets. Each offset keeps the position of its
     /// record, so a later plain commit wins. Returns the number of offsets committed.
     pub(crate) fn end_transaction(&mut self, producer: ProducerId, commit: bool) -> u64 {
-        let pending = self.pending.remove(&producer).filter(|_| commit);
+        let pending = self.pending.remove(&producer);
+        if !commit {
+            return 0;
+        }
+
         let mut count = 0;
         for (topic, partitions) in pending.unwrap_or_default().topics {
             for (partition, committed) in partitions {

@@ -55,7 +55,9 @@ pub(super) fn share_group<'a>(
         return Err(ErrorCode::CoordinatorNotAvailable.into());
     }
 
-    if let Some(context) = creating.filter(|_| data.is_vacant()) {
+    if let Some(context) = creating
+        && data.is_vacant()
+    {
         // A commit that holds the `order` lock is about to make this a classic group.
         if group.order.try_write().is_err() {
             return Err(ErrorCode::CoordinatorLoadInProgress.into());
@@ -69,8 +71,9 @@ pub(super) fn share_group<'a>(
 /// As [`ShareOffset::unfinished`].
 pub(super) fn unfinished(catalog: &dyn Catalog, offset: &ShareOffset, end: Offset) -> i64 {
     let count = |range| catalog.count_offsets(offset.partition, range);
-    let pending = i64::try_from(offset.pending).unwrap_or(i64::MAX);
-    let pending = pending.min(count(offset.start..offset.next));
+    let pending = i64::try_from(offset.pending)
+        .unwrap_or(i64::MAX)
+        .min(count(offset.start..offset.next));
     pending.saturating_add(count(offset.next..end))
 }
 
@@ -213,8 +216,10 @@ impl Groups {
             self.check_share_groups()?;
             let permit = rights.group(op::Delete, id)?;
             coordinator.check_request(id)?;
-            let group = coordinator.group(permit)?;
-            let group = group.ok_or(ErrorCode::GroupIdNotFound)?;
+            let group = coordinator
+                .group(permit)?
+                .ok_or(ErrorCode::GroupIdNotFound)?;
+
             let mut found = Vec::with_capacity(topics.len());
             for name in topics {
                 let view = coordinator.world.topic(name);

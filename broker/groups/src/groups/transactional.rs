@@ -147,8 +147,11 @@ impl Transactions {
     ) -> Result<Committer, ErrorCode> {
         self.groups().coordinator.check_served(group)?;
         let id = self.offsets_partition(group)?;
-        let partition = self.core().writable_partition(id);
-        let partition = partition.map_err(|_| ErrorCode::NotCoordinator)?;
+        let partition = self
+            .core()
+            .writable_partition(id)
+            .map_err(|_| ErrorCode::NotCoordinator)?;
+
         let producer = transaction.producer;
         let settled = self.settle(id, producer).await;
         settled.map_err(|_| ErrorCode::CoordinatorLoadInProgress)?;
@@ -263,11 +266,10 @@ impl Coordinator {
             let instance = request.instance_id.as_deref();
             match data.live_consumer() {
                 Some(consumer) => consumer.check_commit(&*self.world.catalog(), request, true)?,
-                None => (data.machine).check_transactional_commit(
-                    request.generation,
-                    member,
-                    instance,
-                )?,
+                None => {
+                    data.machine
+                        .check_transactional_commit(request.generation, member, instance)?
+                }
             }
 
             // The offsets are unstable from the moment of the check. A member that takes the
@@ -293,7 +295,9 @@ impl Coordinator {
             && Arc::ptr_eq(&group.term, term)
         {
             let mut data = group.data.lock();
-            let count = (data.offsets).end_transaction(marker.producer.id, marker.commit);
+            let count = data
+                .offsets
+                .end_transaction(marker.producer.id, marker.commit);
             drop(data);
             self.metrics.commits.inc_by(count);
             self.drop_if_vacant(&group);

@@ -69,7 +69,9 @@ impl Sources {
     async fn woken(&self, awaited: Option<usize>) {
         // Too few bytes for this fetch may be enough for the next fetch, so this one leaves the
         // queue.
-        if let Some(bytes_min) = awaited.filter(|_| self.have(1)) {
+        if let Some(bytes_min) = awaited
+            && self.have(1)
+        {
             let own = Arc::new(Notify::new());
             let _subscriptions: Vec<_> = self
                 .all
@@ -83,8 +85,11 @@ impl Sources {
             return;
         }
 
-        let all = self.all.iter();
-        let mut all: Vec<_> = all.map(|entry| Box::pin(entry.1.wake.notified())).collect();
+        let mut all: Vec<_> = self
+            .all
+            .iter()
+            .map(|entry| Box::pin(entry.1.wake.notified()))
+            .collect();
         poll_fn(|context| {
             if all
                 .iter_mut()

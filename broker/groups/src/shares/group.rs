@@ -421,7 +421,9 @@ impl Group {
         let topic = UNCHECKED.topic(op::Describe, TopicRef::Id(id.topic))?;
         let level = Isolation::ReadUncommitted;
         let query = OffsetQuery::Timestamp(time);
-        let found = (self.core).list_offset((topic, id.index), LeaderEpoch::NONE, level, query);
+        let found = self
+            .core
+            .list_offset((topic, id.index), LeaderEpoch::NONE, level, query);
         Ok(Some(Box::pin(found).await?.offset).filter(|offset| *offset >= Offset::ZERO))
     }
 }

@@ -202,8 +202,11 @@ impl Shares {
     fn admit(&self, call: &ShareCall<'_>, request: &ShareRequest) -> Result<Admitted, ErrorCode> {
         let key = (request.group.clone(), request.member.clone(), call.gateway);
         let mut table = self.0.table.lock();
-        let connection =
-            (call.connection.0).get_or_init(|| (Arc::downgrade(&self.0), table.number()));
+        let connection = call
+            .connection
+            .0
+            .get_or_init(|| (Arc::downgrade(&self.0), table.number()));
+
         if request.epoch == ShareSession::OPEN && !table.sessions.contains_key(&key) {
             let own = table
                 .sessions
@@ -225,8 +228,10 @@ impl Shares {
             self.0.metrics.sessions.inc();
         }
 
-        let member = table.sessions.get_mut(&key);
-        let member = member.ok_or(ErrorCode::ShareSessionNotFound)?;
+        let member = table
+            .sessions
+            .get_mut(&key)
+            .ok_or(ErrorCode::ShareSessionNotFound)?;
         if request.epoch == ShareSession::OPEN {
             // As in Kafka, the member keeps the records of the session that this one replaces.
             member.session = ShareSession::default();

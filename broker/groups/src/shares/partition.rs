@@ -237,7 +237,11 @@ impl SharePartitionState {
         within: std::ops::Range<Offset>,
         locks_max: usize,
     ) -> Option<Offset> {
-        let ledger = self.ledger.as_ref().filter(|_| !self.is_reading)?;
+        if self.is_reading {
+            return None;
+        }
+
+        let ledger = self.ledger.as_ref()?;
         let found = ledger.first_available(id, within.start)?;
         let has_room = found.cohort.is_some() || ledger.in_flight() < locks_max;
         (has_room && found.offsets.start < within.end).then_some(found.offsets.start)

@@ -102,7 +102,11 @@ impl Selection {
     /// Returns whether the acquisition can continue after the chunk.
     pub(super) fn take(&mut self, ledger: &mut Ledger, batches: &Batches<'_>) -> bool {
         // Repacking has moved a boundary since the last chunk, and a response must not repeat a record.
-        if (batches.all.first()).is_some_and(|first| first.offsets.start < self.batches_end) {
+        if batches
+            .all
+            .first()
+            .is_some_and(|first| first.offsets.start < self.batches_end)
+        {
             return false;
         }
 

@@ -61,9 +61,12 @@ impl TransactionFilter {
 }
 
 fn described(id: Arc<str>, state: &TransactionState) -> DescribedTransaction {
-    let topics = state.partitions.0.values();
-    let topics = topics.map(|topic| (topic.name.clone(), topic.indexes.iter().copied().collect()));
-    let mut topics: Vec<_> = topics.collect();
+    let mut topics: Vec<_> = state
+        .partitions
+        .0
+        .values()
+        .map(|topic| (topic.name.clone(), topic.indexes.iter().copied().collect()))
+        .collect();
     topics.sort();
 
     DescribedTransaction {

@@ -113,7 +113,11 @@ impl Commits {
 fn spans(prepared: &TransactionState, complete: &TransactionState) -> Option<CommitSpans> {
     let span_of = |id: PartitionId| {
         let ended = complete.ended.0.get(&id);
-        let (span, outcome) = ended.filter(|_| ended != prepared.ended.0.get(&id))?;
+        if ended == prepared.ended.0.get(&id) {
+            return None;
+        }
+
+        let (span, outcome) = ended?;
         (*outcome == Outcome::Commit).then(|| (id, span.first..span.last.next()))
     };
     prepared.partitions.ids().map(span_of).collect()

@@ -117,7 +117,10 @@ impl Coordinator {
         }
 
         let code = |&partition: &PartitionId| match &state {
-            Some(state) => (state.verify(producer, partition).err()).unwrap_or(ErrorCode::None),
+            Some(state) => state
+                .verify(producer, partition)
+                .err()
+                .unwrap_or(ErrorCode::None),
             None => ErrorCode::InvalidProducerIdMapping,
         };
         let codes: Vec<_> = partitions.iter().map(code).collect();

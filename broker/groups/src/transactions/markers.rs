@@ -213,7 +213,9 @@ impl Markers {
         } else {
             rpc::send_markers(&self.core, leader, &call).await
         };
-        if (marked.as_ref()).is_none_or(|marked| marked.codes.contains(&ErrorCode::RequestTimedOut))
+        if marked
+            .as_ref()
+            .is_none_or(|marked| marked.codes.contains(&ErrorCode::RequestTimedOut))
         {
             self.fence_calls();
         }
@@ -259,9 +261,12 @@ impl Markers {
 
         // A rejected marker has ended nothing. A marker that timed out is committed later.
         let is_written = |code| matches!(code, ErrorCode::None | ErrorCode::RequestTimedOut);
-        let spans = spans.into_iter().zip(&codes);
-        let spans = spans.filter_map(|(span, code)| span.filter(|_| is_written(*code)));
-        let spans = spans.collect();
+        let spans = spans
+            .into_iter()
+            .zip(&codes)
+            .filter(|(_, code)| is_written(**code))
+            .filter_map(|(span, _)| span)
+            .collect();
         Marked { codes, spans }
     }
 

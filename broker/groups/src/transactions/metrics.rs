@@ -95,7 +95,9 @@ impl Metrics {
         if all.len() >= TORN_MAX
             && let Some(oldest) = all.pop_front()
         {
-            let _ = (self.torn).remove_label_values(&oldest.each_ref().map(String::as_str));
+            let _ = self
+                .torn
+                .remove_label_values(&oldest.each_ref().map(String::as_str));
         }
         let values = labels.each_ref().map(String::as_str);
         self.torn.with_label_values(&values).set(now_ms / 1000);

@@ -282,8 +282,9 @@ impl Transactions {
     /// The partition of `__consumer_offsets` that holds the offsets of `group`.
     pub fn offsets_partition(&self, group: &str) -> Result<PartitionId, ErrorCode> {
         let image = self.shared.core.image();
-        let topic = image.topic(OFFSETS_TOPIC);
-        let topic = topic.ok_or(ErrorCode::CoordinatorNotAvailable)?;
+        let topic = image
+            .topic(OFFSETS_TOPIC)
+            .ok_or(ErrorCode::CoordinatorNotAvailable)?;
         let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
         Ok(PartitionId {
             topic: topic.id,
@@ -315,7 +316,8 @@ impl Transactions {
         let all = |code| vec![code; partitions.len()];
         let codes = match node {
             Ok(node) if node == core.node_id() => shared.verify_here(&verification).await,
-            Ok(node) => (rpc::verify(core, node, &verification).await)
+            Ok(node) => rpc::verify(core, node, &verification)
+                .await
                 .unwrap_or_else(|| all(ErrorCode::CoordinatorNotAvailable)),
             Err(code) => all(code),
         };
@@ -358,8 +360,7 @@ impl TransactionService {
             return Err(NOT_ENABLED);
         }
 
-        let log = InternalTopic::find(&self.core, STATE_TOPIC);
-        let log = log.ok_or(ErrorCode::NotCoordinator)?;
+        let log = InternalTopic::find(&self.core, STATE_TOPIC).ok_or(ErrorCode::NotCoordinator)?;
         Ok(self.coordinator.get_or_init(|| {
             let coordinator = Coordinator::new(log, self.markers.clone(), self.metrics.clone());
             let coordinator = Arc::new(coordinator);
@@ -430,8 +431,10 @@ impl TransactionService {
         let image = self.core.image();
         let mut partitions = Partitions::default();
         for &id in ids {
-            let topic = image.partition(id).and(image.topic_by_id(id.topic));
-            let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+            let topic = image
+                .partition(id)
+                .and(image.topic_by_id(id.topic))
+                .ok_or(ErrorCode::UnknownTopicOrPartition)?;
             if topic.is_brokers_own() && topic.name != OFFSETS_TOPIC {
                 return Err(ErrorCode::TopicAuthorizationFailed);
             }

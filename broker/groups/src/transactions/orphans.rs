@@ -171,16 +171,18 @@ impl TransactionService {
     /// ask.
     async fn ask_coordinators(&self, orphan: Orphan) -> Result<Option<Found>, ErrorCode> {
         let image = self.core.image();
-        let topic = image.topic(STATE_TOPIC).filter(|topic| topic.internal);
-        let Some(topic) = topic.filter(|_| image.feature_level >= FeatureLevel::V3) else {
+        if image.feature_level < FeatureLevel::V3 {
+            return Ok(None);
+        }
+        let Some(topic) = image.topic(STATE_TOPIC).filter(|topic| topic.internal) else {
             return Ok(None);
         };
 
-        let leaders = topic
+        let leaders: BTreeSet<_> = topic
             .partitions
             .iter()
-            .map(|record| leader_of(&image, record));
-        let leaders: BTreeSet<_> = leaders.collect();
+            .map(|record| leader_of(&image, record))
+            .collect();
         let mut nothing = Ok(None);
         for leader in leaders {
             let answer = match leader {
@@ -202,7 +204,7 @@ impl TransactionService {
     pub(super) async fn fate_here(&self, orphan: Orphan) -> Result<Option<Found>, ErrorCode> {
         let coordinator = self.coordinator()?;
         let loaded = coordinator.runtime.serving_all();
-        let knowing = (coordinator.table).select(|entry| {
+        let knowing = coordinator.table.select(|entry| {
             !entry.term.is_over()
                 && entry
                     .state()
@@ -212,8 +214,10 @@ impl TransactionService {
             return loaded.map(|_| None);
         };
 
-        let fate = entry.state().and_then(|state| state.fate(orphan));
-        let fate = fate.ok_or(ErrorCode::NotCoordinator)?;
+        let fate = entry
+            .state()
+            .and_then(|state| state.fate(orphan))
+            .ok_or(ErrorCode::NotCoordinator)?;
         coordinator.confirm(&entry.term).await?;
         Ok(Some((entry.id.clone(), fate)))
     }

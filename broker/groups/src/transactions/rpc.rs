@@ -94,18 +94,21 @@ pub(super) async fn ask_fate(
     coordinator: BrokerId,
     orphan: Orphan,
 ) -> Result<Option<Found>, ErrorCode> {
-    let answer = call(core, coordinator, encode_orphan(orphan)).await;
-    let answer = answer.and_then(|answer| decode_found(&answer));
-    answer.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))
+    call(core, coordinator, encode_orphan(orphan))
+        .await
+        .and_then(|answer| decode_found(&answer))
+        .unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))
 }
 
 async fn call(core: &Core, to: BrokerId, body: Bytes) -> Option<Bytes> {
     let peers = core.access()?.peers();
-    let answer = peers.call_when_free(to, Service::TRANSACTIONS, body, CALL_LIMIT);
-    let answer = answer.await.inspect_err(|error| {
-        tracing::debug!(node = %to, %error, "transaction call failed");
-    });
-    answer.ok()
+    peers
+        .call_when_free(to, Service::TRANSACTIONS, body, CALL_LIMIT)
+        .await
+        .inspect_err(|error| {
+            tracing::debug!(node = %to, %error, "transaction call failed");
+        })
+        .ok()
 }
 
 fn encode_verify(verification: &Verification<'_>) -> Bytes {

@@ -92,11 +92,17 @@ pub(super) fn value(state: &TransactionState) -> Result<Bytes, FormatError> {
             .previous
             .map(|previous| (TAG_PREVIOUS_ID, id(previous.id))),
         state.next_id.map(|next_id| (TAG_NEXT_ID, id(next_id))),
-        (state.is_bumped).then(|| (TAG_TRANSACTION_VERSION, short(BUMPING_VERSION))),
-        (state.previous).map(|previous| (TAG_PREVIOUS_EPOCH, short(previous.epoch.0))),
+        state
+            .is_bumped
+            .then(|| (TAG_TRANSACTION_VERSION, short(BUMPING_VERSION))),
+        state
+            .previous
+            .map(|previous| (TAG_PREVIOUS_EPOCH, short(previous.epoch.0))),
         encode_ended(&state.ended)?.map(|bytes| (TAG_ENDED, bytes)),
         encode_bases(&state.bases)?.map(|bytes| (TAG_BASES, bytes)),
-        (state.has_unknown_ends).then(|| (TAG_UNKNOWN_ENDS, Vec::new())),
+        state
+            .has_unknown_ends
+            .then(|| (TAG_UNKNOWN_ENDS, Vec::new())),
     ];
     out.tags(&tags.into_iter().flatten().collect::<Vec<_>>())?;
     Ok(out.finish())

@@ -95,7 +95,9 @@ fn uniform(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
     for (at, member) in input.members.iter().enumerate() {
         for kept in member.previous {
             if let Some((pool, is_free)) = free.get_mut(&kept.topic)
-                && (balance.pools[*pool].binary_search(&member.subscription)).is_ok()
+                && balance.pools[*pool]
+                    .binary_search(&member.subscription)
+                    .is_ok()
                 && let Ok(index) = usize::try_from(kept.index.0)
                 && is_free.get_mut(index).is_some_and(std::mem::take)
             {
@@ -105,7 +107,9 @@ fn uniform(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
     }
 
     // Topics with the fewest subscribers are assigned first.
-    let sizes: Vec<usize> = (balance.pools.iter())
+    let sizes: Vec<usize> = balance
+        .pools
+        .iter()
         .map(|pool| {
             pool.iter()
                 .map(|subscription| balance.by_load[*subscription].len())
@@ -125,8 +129,9 @@ fn uniform(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
     // Every move lowers the sum of the squared loads, so the loop ends.
     while balance.level() {}
 
-    let members = balance.members.into_iter();
-    members
+    balance
+        .members
+        .into_iter()
         .map(|member| member.held.into_values().flatten().collect())
         .collect()
 }

@@ -53,9 +53,11 @@ impl ConsumerGroup {
 
         let topics = sorted(subscription.topics);
         let known = self.predecessor(&id, instance_id).map(|(id, _)| &**id);
-        (self.check_topic_count(known, (topics.as_slice(), ""), None))
+        self.check_topic_count(known, (topics.as_slice(), ""), None)
             .map_err(|error| error.code)?;
-        (self.admit(context, &id, instance_id, true)).map_err(|error| error.code)?;
+        self.admit(context, &id, instance_id, true)
+            .map_err(|error| error.code)?;
+
         let owned = partition_ids(&subscription.owned, &*context.catalog);
         let profile = Profile {
             instance_id: request.instance_id.clone(),
@@ -103,9 +105,12 @@ impl ConsumerGroup {
         }
 
         let is_common = protocols.iter().any(|(name, _)| self.all_support(name));
-        let first = protocols.first();
-        first
-            .filter(|_| is_common && request.protocol_type == CONSUMER_PROTOCOL_TYPE)
+        if !is_common || request.protocol_type != CONSUMER_PROTOCOL_TYPE {
+            return Err(ErrorCode::InconsistentGroupProtocol);
+        }
+
+        protocols
+            .first()
             .and_then(|(_, metadata)| subscription::parse(metadata))
             .ok_or(ErrorCode::InconsistentGroupProtocol)
     }
@@ -218,8 +223,11 @@ impl ConsumerGroup {
         generation: i32,
     ) -> Result<(&Member, &Classic), ErrorCode> {
         let member = self.state.identify(id, instance_id)?;
-        let classic = member.profile.classic.as_ref();
-        let classic = classic.ok_or(ErrorCode::UnknownMemberId)?;
+        let classic = member
+            .profile
+            .classic
+            .as_ref()
+            .ok_or(ErrorCode::UnknownMemberId)?;
         if member.current.epoch == generation {
             Ok((member, classic))
         } else {

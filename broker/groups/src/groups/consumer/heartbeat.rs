@@ -80,8 +80,9 @@ impl ConsumerHeartbeat {
 
         // A member may join without an id.
         let has_id = !self.member_id.is_empty() || self.epoch != JOIN_EPOCH;
+        let member_id = if has_id { Some(&self.member_id) } else { None };
         let texts = [
-            ("member id", Some(&self.member_id).filter(|_| has_id)),
+            ("member id", member_id),
             ("group id", Some(&self.group)),
             ("instance id", self.instance_id.as_ref()),
             ("rack id", self.rack_id.as_ref()),
@@ -162,13 +163,20 @@ impl ConsumerHeartbeat {
         let topics = self.topics.clone().map(Arc::new);
         let assignor = self.assignor.as_deref().and_then(Assignor::from_name);
         Profile {
-            instance_id: (self.instance_id.clone()).or_else(|| before.instance_id.clone()),
+            instance_id: self
+                .instance_id
+                .clone()
+                .or_else(|| before.instance_id.clone()),
             rack_id: self.rack_id.clone().or_else(|| before.rack_id.clone()),
             client_id: self.client_id.clone(),
             client_host: self.client_host.clone(),
             topics: topics.unwrap_or_else(|| before.topics.clone()),
-            regex: (self.regex.as_deref()).map_or_else(|| before.regex.clone(), Arc::from),
-            rebalance_timeout_ms: (self.rebalance_timeout_ms)
+            regex: self
+                .regex
+                .as_deref()
+                .map_or_else(|| before.regex.clone(), Arc::from),
+            rebalance_timeout_ms: self
+                .rebalance_timeout_ms
                 .unwrap_or(before.rebalance_timeout_ms),
             assignor: assignor.or(before.assignor),
             classic: None,
@@ -427,7 +435,10 @@ fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), Group
     let current = &member.current;
     let owns_only_assigned = || {
         let is_assigned = |partition: &_| since(&current.assigned, *partition).is_some();
-        (request.owned.as_ref()).is_some_and(|owned| owned.iter().all(is_assigned))
+        request
+            .owned
+            .as_ref()
+            .is_some_and(|owned| owned.iter().all(is_assigned))
     };
     let is_previous = request.epoch < current.epoch && request.epoch == current.previous_epoch;
     if request.epoch == current.epoch || (is_previous && owns_only_assigned()) {

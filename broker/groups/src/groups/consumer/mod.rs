@@ -289,8 +289,10 @@ impl ConsumerGroup {
         };
         let holds_all = || {
             request.topics.iter().all(|topic| {
-                let mut partitions = topic.partitions.iter();
-                partitions.all(|partition| is_held(&topic.name, partition.index))
+                topic
+                    .partitions
+                    .iter()
+                    .all(|partition| is_held(&topic.name, partition.index))
             })
         };
 
@@ -324,16 +326,20 @@ impl ConsumerGroup {
 
     /// Removes the members whose deadline has passed.
     pub(crate) fn tick(&mut self, context: &Context) {
-        let late = self.deadlines.iter().filter_map(|(id, deadlines)| {
-            if deadlines.session <= context.now {
-                Some((id.clone(), "session_timeout"))
-            } else if deadlines.rebalance? <= context.now {
-                Some((id.clone(), "rebalance_timeout"))
-            } else {
-                None
-            }
-        });
-        let late: Vec<_> = late.collect();
+        let late: Vec<_> = self
+            .deadlines
+            .iter()
+            .filter_map(|(id, deadlines)| {
+                if deadlines.session <= context.now {
+                    Some((id.clone(), "session_timeout"))
+                } else if deadlines.rebalance? <= context.now {
+                    Some((id.clone(), "rebalance_timeout"))
+                } else {
+                    None
+                }
+            })
+            .collect();
+
         for (id, reason) in &late {
             if let Some(member) = self.remove(id) {
                 self.out.expired.push(Expired {
@@ -369,7 +375,8 @@ impl ConsumerGroup {
             .deadlines
             .get(id)
             .and_then(|deadlines| deadlines.rebalance);
-        (self.deadlines).insert(id.clone(), Deadlines { session, rebalance });
+        self.deadlines
+            .insert(id.clone(), Deadlines { session, rebalance });
         self.out.wake_at(session);
     }
 

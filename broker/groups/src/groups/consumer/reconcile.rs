@@ -166,7 +166,8 @@ impl ConsumerGroup {
 
         let mut next = MemberAssignment::clone(&member.current);
         let is_dropped = |(id, _): &mut (PartitionId, i32)| !subscribed.contains(&id.topic);
-        (next.revoking).extend(next.assigned.extract_if(.., is_dropped));
+        next.revoking
+            .extend(next.assigned.extract_if(.., is_dropped));
         next.revoking.sort_unstable();
         next
     }

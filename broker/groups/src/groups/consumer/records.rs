@@ -141,8 +141,10 @@ fn values(state: Option<&ConsumerGroupState>) -> BTreeMap<(i16, &str), Value> {
             ((CURRENT, &**id), Value::Current(member.current.clone())),
         ]
     });
-    let regexes = state.regexes.iter();
-    let regexes = regexes.map(|(regex, topics)| ((REGEX, &**regex), Value::Regex(topics.clone())));
+    let regexes = state
+        .regexes
+        .iter()
+        .map(|(regex, topics)| ((REGEX, &**regex), Value::Regex(topics.clone())));
     group.into_iter().chain(members).chain(regexes).collect()
 }
 

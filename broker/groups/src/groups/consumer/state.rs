@@ -120,8 +120,11 @@ impl ConsumerGroupState {
 
     /// The topics that a member names or matches, possibly with duplicates.
     pub(super) fn topics_of<'a>(&'a self, profile: &'a Profile) -> impl Iterator<Item = &'a str> {
-        let matched = self.regexes.get(&profile.regex).into_iter();
-        let matched = matched.flat_map(|topics| topics.iter());
+        let matched = self
+            .regexes
+            .get(&profile.regex)
+            .into_iter()
+            .flat_map(|topics| topics.iter());
         profile.topics.iter().chain(matched).map(String::as_str)
     }
 

@@ -141,9 +141,8 @@ impl Coordinator {
                 topic.map_or(0, |topic| topic.partitions.len() as u32)
             };
             for job in jobs.drain(..) {
-                let answer = check(&image, &job.request);
-                let answer =
-                    answer.and_then(|()| table.stage(&job.group, job.request, partitions_of));
+                let answer = check(&image, &job.request)
+                    .and_then(|()| table.stage(&job.group, job.request, partitions_of));
                 if matches!(answer, Err(ErrorCode::PolicyViolation)) {
                     tracing::warn!(
                         group = %job.group,

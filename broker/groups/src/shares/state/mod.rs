@@ -267,11 +267,14 @@ impl ShareStateService {
         let access = self.core.access();
         let peers = access.ok_or(ErrorCode::CoordinatorNotAvailable)?.peers();
         let body = rpc::encode_call(group, request);
-        let answer = peers.call_when_free(node, Service::SHARE_STATE, body, CALL_LIMIT);
-        let answer = answer.await.inspect_err(|error| {
-            tracing::debug!(%node, %error, "share state call failed");
-        });
-        let answer = answer.ok().and_then(|answer| rpc::decode_answer(&answer));
-        answer.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))
+        peers
+            .call_when_free(node, Service::SHARE_STATE, body, CALL_LIMIT)
+            .await
+            .inspect_err(|error| {
+                tracing::debug!(%node, %error, "share state call failed");
+            })
+            .ok()
+            .and_then(|answer| rpc::decode_answer(&answer))
+            .unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))
     }
 }

@@ -105,8 +105,9 @@ impl ShareStateTable {
                 self.marks.insert(group.clone(), mark);
             }
             Request::Alter(_, starts) => {
-                let new = starts.iter();
-                let new = new.filter(|(id, _)| self.get(&(group.clone(), *id)).is_none());
+                let new = starts
+                    .iter()
+                    .filter(|(id, _)| self.get(&(group.clone(), *id)).is_none());
                 self.check_room(new.count())?;
 
                 for (id, start) in starts {

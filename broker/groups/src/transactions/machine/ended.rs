@@ -54,8 +54,10 @@ pub(crate) enum Fate {
 impl Ended {
     /// Returns a copy that includes one more ended transaction.
     pub(crate) fn with(&self, outcome: Outcome, spans: &[(PartitionId, Span)]) -> Self {
-        let newest = spans.iter().take(PARTITIONS_MAX);
-        let newest = newest.map(|&(id, span)| (id, (span, outcome)));
+        let newest = spans
+            .iter()
+            .take(PARTITIONS_MAX)
+            .map(|&(id, span)| (id, (span, outcome)));
         let mut all = BTreeMap::clone(&self.0);
         all.extend(newest.clone());
         if all.len() > MERGED_MAX && !spans.is_empty() {

@@ -336,8 +336,10 @@ impl TransactionState {
         self.check_writer(producer)?;
 
         let is_ongoing = self.status == Status::Ongoing;
-        let new = added.ids().filter(|id| !self.partitions.contains(*id));
-        let new = new.count();
+        let new = added
+            .ids()
+            .filter(|id| !self.partitions.contains(*id))
+            .count();
         if is_ongoing && new == 0 {
             return Ok(Step::Done);
         }
