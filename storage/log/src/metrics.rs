@@ -69,6 +69,7 @@ impl Metrics {
             "Memory of filtered reads, by cache (index, directories, blocks, plans, batches or \
              scanned)"
         )?;
+
         Ok(Self {
             labels: LabelMetrics {
                 indexed_records: scanned.with_label_values(&["index"]),

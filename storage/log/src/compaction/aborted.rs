@@ -31,6 +31,7 @@ impl Aborted {
             let state = shared.dedupe.lock();
             all.extend(state.transactions.spanning.overlapping(start, end));
         }
+
         let segments = shared.chain.read().clone();
         for segment in segments {
             if segment.end().is_some_and(|end| end <= start) {
@@ -40,6 +41,7 @@ impl Aborted {
                 end = end.min(segment.base.max(start));
                 break;
             }
+
             let files = tools.files.clone();
             let listed = run(shared, tools, move || {
                 let listed = segment.aborted(&files, start..end);
@@ -54,6 +56,7 @@ impl Aborted {
             });
             all.extend(listed.await?);
         }
+
         Ok((all, end))
     }
 

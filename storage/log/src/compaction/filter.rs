@@ -151,12 +151,14 @@ impl Filter {
         if header.base_offset >= self.clean_end {
             return Ok(FilteredBatch::Same);
         }
+
         let opened = records(batch, self.decompressed_bytes_max)?;
         let (kept, tombstones) = self.choose(header, &opened, &fate)?;
         let is_whole = header.next_offset() <= self.clean_end;
         let sets_horizon = is_whole
             && header.delete_horizon().is_none()
             && (tombstones || (fate.is_empty_marker && kept > 0));
+
         let all = usize::try_from(header.record_count).unwrap_or(0);
         let is_newest = self.newest.has(header) && !planted(Bug::SequenceDropped);
         if kept == 0 && !(ends_segment || is_newest) {
@@ -165,6 +167,7 @@ impl Filter {
         if kept == all && !sets_horizon {
             return Ok(FilteredBatch::Same);
         }
+
         let horizon = sets_horizon.then_some(TimestampMs(self.horizon_ms));
         let mut retained = RetainedBatch::new(header, horizon, opened.body_bytes());
         for (record, stays) in opened.iter().zip(&self.stays) {

@@ -184,12 +184,14 @@ impl Compaction {
             let sealed = chain.iter().map_while(|segment| SourceSegment::of(segment));
             sealed.take_while(|s| s.end <= options.end).collect()
         };
+
         let from = options.first_dirty;
         let dirty: Arc<[SourceSegment]> =
             sources.iter().filter(|s| s.end > from).cloned().collect();
         let limit = dirty.last().map_or(from, |last| last.end);
         let stable = from..limit.min(stable_end).max(from);
         let (aborted, limit) = Aborted::collect(&shared, &tools, stable).await?;
+
         let keys_max: i64 = dirty
             .iter()
             .map(|s| s.end.0 - s.spec.base.0.max(from.0))
@@ -198,6 +200,7 @@ impl Compaction {
         let map_bytes_max = (tools.env.memory().bytes_max() / MAP_PART).max(MAP_BYTES_MIN);
         let map_bytes_max = options.map_bytes_max.min(map_bytes_max);
         let map = OffsetMap::new(map_bytes_max, keys_max.unsigned_abs(), secrets);
+
         let unpack = tools.options.decompressed_bytes_max;
         let fs = tools.env.fs.clone();
         let mut survey = Survey::new(fs, dirty, from, limit, map, aborted, unpack);
@@ -216,6 +219,7 @@ impl Compaction {
             }
         }
         let (map, aborted, clean_end) = survey.finish();
+
         // Use the producer state of the sealed segments, since later batches may still be lost.
         let sealed = state_after(&shared, &tools, sources.last()).await?;
         let keys = map.len();
@@ -226,6 +230,7 @@ impl Compaction {
             decompressed_bytes_max: unpack,
         };
         let filter = Filter::new(map, aborted, clean_end, newest, filter_options);
+
         let groups = if clean_end > from {
             groups(&sources, clean_end, options.segment_bytes_max)
         } else {
@@ -282,10 +287,12 @@ impl Compaction {
         let Some(mut filter) = self.filter.take() else {
             return Err(CompactError::Closed);
         };
+
         if let Some(state) = &self.state_before {
             filter.begin_segment(state);
         }
         self.state_before = state_after(&self.shared, &self.tools, Some(last)).await?;
+
         let spec = SegmentSpec {
             id,
             base: first.spec.base,
@@ -294,6 +301,7 @@ impl Compaction {
             compacted_from: Some(first.first_epoch()),
             held: true,
         };
+
         let fs = self.tools.env.fs.clone();
         let dir = self.shared.dir.clone();
         let interval = self.tools.options.index_interval_bytes;
@@ -313,12 +321,14 @@ impl Compaction {
             })
         })
         .await?;
+
         while !rewrite.done {
             let work = move || rewrite.step();
             let (moved, bytes) = run(&self.shared, &self.tools, work).await?;
             rewrite = moved;
             self.throttle.wait(&self.tools, bytes).await;
         }
+
         let is_clean = group.len() == 1 && last.end <= self.options.first_dirty;
         if is_clean && !rewrite.is_changed {
             let Rewrite { filter, output, .. } = rewrite;
@@ -330,6 +340,7 @@ impl Compaction {
             self.filter = Some(filter);
             return Ok(None);
         }
+
         let state = self.state_before.clone();
         let clean_end = self.clean_end.min(end);
         self.filter = Some(rewrite.filter);
@@ -375,6 +386,7 @@ async fn finish(
         let written = group.iter().map(|source| source.written_wall_ms);
         output.created_wall_ms = written.max().unwrap_or(output.created_wall_ms);
     }
+
     let max_timestamp = output.index.max_timestamp();
     let created_wall_ms = output.created_wall_ms;
     let writing = tools.clone();
@@ -385,6 +397,7 @@ async fn finish(
         })
     });
     let Finished { bytes, digest } = finished.await?;
+
     let state = SegmentState {
         end: new.end,
         bytes,
@@ -393,6 +406,7 @@ async fn finish(
     };
     let segment = Segment::new(&shared.name, &shared.dir, &new, created_wall_ms, state);
     shared.replacements.lock().push(Arc::new(segment));
+
     Ok(Replacement {
         old: group.iter().map(|source| source.spec.id).collect(),
         old_bytes: group.iter().map(|source| source.bytes).sum(),
@@ -434,6 +448,7 @@ impl Rewrite {
         let output = &mut self.output;
         let end = self.end;
         let is_changed = &mut self.is_changed;
+
         let step = self.walk.step(&mut budget, |header, batch| {
             match filter.filter(header, batch, header.next_offset() == end)? {
                 FilteredBatch::Nothing => *is_changed = true,
@@ -449,6 +464,7 @@ impl Rewrite {
             }
             Ok(Visit::Next)
         })?;
+
         self.done = step != Step::More;
         Ok(STEP_BYTES - budget + written)
     }
@@ -473,6 +489,7 @@ fn groups(
                 && source.end.0 - first.spec.base.0 <= SEGMENT_OFFSETS_MAX
                 && source.spec.base == last.end
         });
+
         match groups.last_mut().filter(|_| fits) {
             Some(group) => {
                 bytes += source.bytes;
@@ -484,6 +501,7 @@ fn groups(
             }
         }
     }
+
     groups.into_iter().map(Into::into).collect()
 }
 

@@ -143,10 +143,12 @@ impl Output {
         if !planted(Bug::RenameBeforeSync) {
             self.file.sync_all()?;
         }
+
         let dedupe = match dedupe {
             Some(dedupe) => dedupe,
             None => self.replay(tools)?,
         };
+
         // The digest has seen every byte, so no chunk is missing.
         let chunks = self.digest.chunks().unwrap_or_default();
         let digest = digest_of_chunks(&chunks);
@@ -165,11 +167,13 @@ impl Output {
             created_wall_ms: self.created_wall_ms,
             digest,
         };
+
         let mut index_file = index_file::encode(&header, &chunks, &self.index, &dedupe);
         if let Some(parity) = self.parity.take() {
             let parity = parity.into_bytes();
             index_file = index_file::with_parity(&index_file, &parity).map_err(io::Error::other)?;
         }
+
         let index_path = self.path.with_extension(paths::INDEX);
         let dir = self.path.parent().unwrap_or(&self.path);
         // An index file that outlives the temporary name in a crash looks like a lost segment.
@@ -180,6 +184,7 @@ impl Output {
         if !planted(Bug::NoSyncOfCompactedName) {
             self.fs.sync_dir(dir)?;
         }
+
         Ok(Finished {
             bytes: self.written,
             digest,

@@ -46,6 +46,7 @@ pub(crate) async fn repack(
     let Some(state) = state_after(shared, tools, Some(&source)).await? else {
         return Ok(None);
     };
+
     let spec = SegmentSpec {
         id,
         compacted_from: Some(source.first_epoch()),
@@ -60,6 +61,7 @@ pub(crate) async fn repack(
         read: 0,
         written: 0,
     };
+
     let mut throttle = Throttle::new(io_bytes_per_second);
     let mut step = Step::More;
     while step == Step::More {
@@ -71,6 +73,7 @@ pub(crate) async fn repack(
         let moved = repack.read + repack.written - before;
         throttle.wait(tools, moved).await;
     }
+
     let finished = finish(shared, tools, &group, repack.output, Some(state));
     finished.await.map(Some)
 }

@@ -87,6 +87,7 @@ fn put_keys(
     if header.record_count == 0 {
         return Ok(None);
     }
+
     for record in records(batch, decompressed_bytes_max)?.iter() {
         let record = record?;
         let key = record.key.filter(|_| record.offset >= from);

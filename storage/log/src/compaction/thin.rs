@@ -79,6 +79,7 @@ pub(crate) async fn thin(
     let Some(state) = state_after(shared, tools, Some(last)).await? else {
         return Ok(None);
     };
+
     let spec = SegmentSpec {
         id,
         base: first.spec.base,
@@ -86,6 +87,7 @@ pub(crate) async fn thin(
         ..last.spec
     };
     let output = super::create_output(shared, tools, spec, first.created_wall_ms).await?;
+
     let done = Thinning::run(
         shared,
         tools,
@@ -94,6 +96,7 @@ pub(crate) async fn thin(
         Some(output),
     )
     .await?;
+
     let output = done.output.expect("a pass returns its output");
     let finished = finish(shared, tools, &group, output, Some(state));
     finished.await.map(Some)
@@ -161,6 +164,7 @@ impl Thinning {
         if !header.attributes.is_mqtt() || self.result.stopped_at.is_some() {
             return Ok(FilteredBatch::Same);
         }
+
         let mut kept = RetainedBatch::new(header, None, 0);
         let mut has_qos_0 = false;
         for record in records(batch, self.decompressed_bytes_max)?.iter() {
@@ -169,11 +173,13 @@ impl Thinning {
                 record => kept.push(&record),
             }
         }
+
         // The last batch stays even without records, because it marks the segment's end.
         let is_dropped = kept.is_empty() && header.next_offset() < self.end;
         if !has_qos_0 && !is_dropped {
             return Ok(FilteredBatch::Same);
         }
+
         let (filtered, left_bytes) = if is_dropped {
             (FilteredBatch::Nothing, 0)
         } else {
@@ -181,6 +187,7 @@ impl Thinning {
             let bytes = changed.len();
             (FilteredBatch::Changed(changed), bytes)
         };
+
         if has_qos_0 {
             let removed = self.result.removed_bytes + batch.len().saturating_sub(left_bytes) as u64;
             if removed > self.removed_bytes_max {
@@ -189,6 +196,7 @@ impl Thinning {
             }
             self.result.removed_bytes = removed;
         }
+
         Ok(filtered)
     }
 }

@@ -24,11 +24,13 @@ pub(crate) async fn trim(
     let Some(source) = source.filter(|source| bytes_max < source.bytes) else {
         return Ok(None);
     };
+
     let group: Arc<[SourceSegment]> = Arc::new([source.clone()]);
     let walk = Walk::new(tools.env.fs.clone(), group.clone());
     let Some((mut walk, start)) = skip(shared, tools, walk, bytes_max).await? else {
         return Ok(None);
     };
+
     let state = state_after(shared, tools, Some(&source)).await?;
     let spec = SegmentSpec {
         id,
@@ -36,6 +38,7 @@ pub(crate) async fn trim(
         ..source.spec
     };
     let mut output = create_output(shared, tools, spec, source.created_wall_ms).await?;
+
     let mut step = Step::More;
     while step == Step::More {
         let copy = move || {
@@ -53,6 +56,7 @@ pub(crate) async fn trim(
         };
         (walk, output, step) = run(shared, tools, copy).await?;
     }
+
     let replacement = finish(shared, tools, &group, output, state).await?;
     Ok(Some((start, replacement)))
 }

@@ -128,11 +128,13 @@ impl Walk {
                 None => source.open(&*self.fs)?,
             };
             self.file = Some(file.clone());
+
             let mut reader = BatchReader::new(&*file, source.bytes, WINDOW_BYTES);
             while self.position < source.bytes {
                 if *budget == 0 {
                     return Ok(Step::More);
                 }
+
                 let damaged = |bad: &dyn std::fmt::Display| CompactError::Damaged {
                     segment: source.spec.id,
                     position: self.position,
@@ -142,6 +144,7 @@ impl Walk {
                     Some(corrupt) => damaged(corrupt),
                     None => error.into(),
                 };
+
                 let header = reader.header(self.position).map_err(io)?;
                 let header = header.map_err(|bad| damaged(&bad))?;
                 rule.check(&header, self.next)
@@ -155,10 +158,12 @@ impl Walk {
                 if wanted == Visit::Stop {
                     return Ok(Step::Stopped);
                 }
+
                 self.position += header.size_bytes() as u64;
                 self.next = header.next_offset();
                 *budget = budget.saturating_sub(header.size_bytes() as u64);
             }
+
             if self.next != source.end {
                 return Err(CompactError::Damaged {
                     segment: source.spec.id,
@@ -169,6 +174,7 @@ impl Walk {
                     ),
                 });
             }
+
             self.at += 1;
             self.position = 0;
             self.file = None;
@@ -176,6 +182,7 @@ impl Walk {
                 self.next = following.spec.base;
             }
         }
+
         Ok(Step::Done)
     }
 }

@@ -67,6 +67,7 @@ fn check_or_make(fs: &dyn Fs, dir: &Path, must_exist: bool) -> Result<(), LogErr
         missing: missing.to_owned(),
     };
     let there = |path: &Path| fs.exists(path).map_err(LogError::io(path));
+
     let format = paths::format(dir);
     if there(&format)? {
         check_format(fs, &format)?;

@@ -163,10 +163,12 @@ impl SpaceAlarm {
             // The check will reflect everything that is already written.
             let written = state.taken - state.in_flight;
             state.checked_at = Some(now);
+
             // The lock is released so that a slow check blocks no other shard.
             drop(state);
             let available = self.look(env);
             state = self.state.lock();
+
             state.available = available.unwrap_or(u64::MAX);
             state.taken = state.taken.saturating_sub(written).max(state.in_flight);
             state.low = state.available < self.low_bytes;
@@ -175,6 +177,7 @@ impl SpaceAlarm {
                 self.scarce.notify_waiters();
             }
         }
+
         let free = state.free();
         state.taken += bytes;
         state.in_flight += bytes;

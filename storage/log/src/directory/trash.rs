@@ -168,6 +168,7 @@ impl TrashAges {
             None => (load(fs, file), Duration::ZERO),
         };
         looks.last = Some(now);
+
         let mut due = Vec::new();
         for entry in entries {
             let seen = before.get(&entry.name);
@@ -177,6 +178,7 @@ impl TrashAges {
                 due.push(entry);
             }
         }
+
         if looks.seen != before {
             fs.write_atomic(file, &encode(&looks.seen))?;
         }

@@ -106,6 +106,7 @@ impl BadSectorFile {
         if !is_lost_sector(&error) || !self.is_permanent_failure() {
             return Err(error);
         }
+
         let mut filled = 0;
         let mut lost = 0;
         while filled < buffer.len() {
@@ -125,6 +126,7 @@ impl BadSectorFile {
                 Err(_) => return Err(error),
             }
         }
+
         if lost > 0 && !self.corruption_logged.swap(true, Ordering::Relaxed) {
             tracing::error!(
                 partition = self.partition.as_ref().map(tracing::field::display),

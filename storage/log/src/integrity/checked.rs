@@ -145,15 +145,18 @@ impl CheckedFile {
         if offset >= end {
             return Ok(());
         }
+
         for number in chunk(offset)..=chunk(end - 1) {
             if self.last.load(Ordering::Relaxed) == number + 1 {
                 continue;
             }
+
             let digest = checks.chunks.get(number).copied().unwrap_or_default();
             if chunk_is(&*checks.file, checks.bytes, number, digest)? {
                 self.last.store(number + 1, Ordering::Relaxed);
                 continue;
             }
+
             let range = chunk_range(number as u64, checks.bytes);
             if !checks.has_bad_batch(&range)? {
                 return Err(io::Error::new(

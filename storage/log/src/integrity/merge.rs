@@ -23,6 +23,7 @@ pub(crate) fn merge(one: &[u8], other: &[u8], digest: u128) -> Option<Vec<u8>> {
             return None;
         }
     }
+
     let mut merged = one.to_vec();
     for choice in 0..1_u32 << places.len() {
         for (number, place) in places.iter().enumerate() {
@@ -38,6 +39,7 @@ pub(crate) fn merge(one: &[u8], other: &[u8], digest: u128) -> Option<Vec<u8>> {
             return Some(merged);
         }
     }
+
     None
 }
 

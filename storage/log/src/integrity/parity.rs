@@ -91,6 +91,7 @@ pub(crate) fn restore(
         let cut = Some(chunk.len()).filter(|len| *len as u64 != range.end - range.start);
         chunk.resize((range.end - range.start) as usize, 0);
         damage.add(&chunk);
+
         let is_bad = cut.is_some() || XxHash3_128::oneshot(&chunk) != *digest;
         if is_bad && bad.replace((range.start, chunk, cut, *digest)).is_some() {
             return Ok(Outcome::TooMuch);
@@ -99,6 +100,7 @@ pub(crate) fn restore(
     let Some((start, mut chunk, cut, digest)) = bad else {
         return Ok(Outcome::Whole);
     };
+
     let turn = |block: &mut [u8]| {
         for (byte, damage) in block.iter_mut().zip(&damage.sum) {
             *byte ^= damage;
@@ -116,6 +118,7 @@ pub(crate) fn restore(
         }
         turn(chunk.get_mut(range).unwrap_or_default());
     }
+
     Ok(Outcome::TooMuch)
 }
 

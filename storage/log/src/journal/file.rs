@@ -40,6 +40,7 @@ pub(crate) fn open(env: &Env, options: &LogOptions, shard: usize) -> io::Result<
     let path = paths::ring(dir, shard);
     let id = u128::from_le_bytes(env.random_uuid());
     let bytes = options.ring_bytes();
+
     let ring = match take_over(fs, &path, id, bytes)? {
         Some(ring) => ring,
         None => {
@@ -52,9 +53,11 @@ pub(crate) fn open(env: &Env, options: &LogOptions, shard: usize) -> io::Result<
             })?
         }
     };
+
     // The zeros or a replay may have left the ring in large folios of the page cache. Each small
     // record would dirty a whole folio, which costs CPU and counts as up to a megabyte written.
     ring.file.let_go(0, bytes);
+
     // Sync for an existing ring too: an earlier process may have ended or failed after naming the
     // file or the directory, and before that name was durable.
     fs.sync_dir(&journal)?;
@@ -104,6 +107,7 @@ fn make(
     bytes: u64,
 ) -> io::Result<RingFile> {
     let file = fs.open(temporary, OpenMode::Truncate)?;
+
     let closed = Header {
         generation: 0,
         ring,
@@ -118,6 +122,7 @@ fn make(
     let mut slots = closed.encode().to_vec();
     slots.extend_from_slice(&header.encode());
     file.write_all_vectored_at(&[IoSlice::new(&slots)], 0)?;
+
     let zeros = vec![0; ZEROS_BYTES];
     let mut position = SLOTS * BLOCK_BYTES as u64;
     while position < bytes {
@@ -126,6 +131,7 @@ fn make(
         file.write_all_vectored_at(&[IoSlice::new(zeros)], position)?;
         position += length as u64;
     }
+
     file.sync_all()?;
     fs.rename(temporary, &path)?;
     Ok(RingFile { path, file, header })
@@ -137,6 +143,7 @@ pub(crate) fn read_header(file: &dyn File, path: &Path) -> Result<Header, LogErr
         path: path.to_owned(),
         damage,
     };
+
     let length = file.len().map_err(LogError::io(path))?;
     let mut slots = vec![0; SLOTS as usize * BLOCK_BYTES];
     if length < slots.len() as u64 {
@@ -144,6 +151,7 @@ pub(crate) fn read_header(file: &dyn File, path: &Path) -> Result<Header, LogErr
     }
     file.read_exact_at(&mut slots, 0)
         .map_err(LogError::io(path))?;
+
     let header = header::newest(&slots).map_err(|damage| {
         damaged(match damage {
             HeaderDamage::Slot(slot) => JournalDamage::Slot {
@@ -152,6 +160,7 @@ pub(crate) fn read_header(file: &dyn File, path: &Path) -> Result<Header, LogErr
             HeaderDamage::Version(found) => JournalDamage::Version { found },
         })
     })?;
+
     if header.bytes != length {
         return Err(damaged(JournalDamage::Length {
             expected: header.bytes,

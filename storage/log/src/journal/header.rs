@@ -80,11 +80,13 @@ impl Header {
             .get(..SLOT_BYTES)
             .and_then(|slot| slot.split_last_chunk::<4>())
             .ok_or(None)?;
+
         let mut fields = Fields(body);
         let magic = fields.take().ok_or(None)?;
         if magic != MAGIC {
             return Err(None);
         }
+
         let version = fields.u32().ok_or(None)?;
         let is_whole = crc32c::crc32c(body) == u32::from_le_bytes(*crc);
         // Later versions keep the magic, version and checksum, so a newer slot differs from a
@@ -92,6 +94,7 @@ impl Header {
         if version != VERSION {
             return Err(is_whole.then_some(version));
         }
+
         let header = || {
             Some(Self {
                 generation: fields.u64()?,

@@ -45,6 +45,7 @@ pub(crate) fn inspect(file: &Arc<dyn File>, path: &Path) -> Result<Inspected, Lo
     if !header.open {
         return Ok(inspected);
     }
+
     let found = scan::find(&**file, header.ring, header.bytes).map_err(LogError::io(path))?;
     let trim = found.last_key_value().map_or(0, |(_, last)| last.head.trim);
     for (_, found) in found.range(trim..) {
@@ -58,6 +59,7 @@ pub(crate) fn inspect(file: &Arc<dyn File>, path: &Path) -> Result<Inspected, Lo
             pieces: pieces_of(file, found.position, entries).collect(),
         });
     }
+
     inspected.hole = scan::live(found).err();
     Ok(inspected)
 }

@@ -236,6 +236,7 @@ impl Journal {
         } = round;
         let RecordPlace { place, trim } = place;
         let syncs = sync_notes || !jobs.is_empty() || notes.is_empty();
+
         let mut entries = notes;
         let mut marks = Vec::with_capacity(jobs.len());
         let mut payloads = vec![Payloads::new(); entries.len()];
@@ -244,6 +245,7 @@ impl Journal {
             entries.push(job.entry);
             payloads.push(job.payload);
         }
+
         let payload = entries.iter().map(|entry| entry.length as usize).sum();
         let head = Head {
             ring: self.header.ring,
@@ -254,6 +256,7 @@ impl Journal {
             payload,
         };
         let bytes = blocks_of(entries.len(), payload) * BLOCK_BYTES as u64;
+
         let (reply, done) = oneshot::channel();
         let write = Write {
             position: place.position,
@@ -271,6 +274,7 @@ impl Journal {
                 let _ = self.worker.try_send(write);
             }
         }
+
         let round = RoundDone {
             marks,
             started: now,

@@ -82,6 +82,7 @@ pub(crate) fn blocks_of(entries: usize, payload: usize) -> u64 {
 /// result.
 pub(crate) fn encode(head: &Head, entries: &[Entry]) -> Vec<u8> {
     debug_assert_eq!(head.entries, entries.len());
+
     let mut out = Vec::with_capacity(HEAD_BYTES + entries.len() * ENTRY_BYTES);
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&VERSION.to_le_bytes());
@@ -96,6 +97,7 @@ pub(crate) fn encode(head: &Head, entries: &[Entry]) -> Vec<u8> {
     // The checksum is filled in last. The four bytes after the checksum are spare.
     out.extend_from_slice(&[0; 8]);
     debug_assert_eq!(out.len(), HEAD_BYTES);
+
     for entry in entries {
         out.extend_from_slice(entry.partition.topic.0.as_bytes());
         out.extend_from_slice(&entry.partition.index.0.to_le_bytes());
@@ -106,6 +108,7 @@ pub(crate) fn encode(head: &Head, entries: &[Entry]) -> Vec<u8> {
         out.extend_from_slice(&entry.length.to_le_bytes());
         out.extend_from_slice(&entry.crc.to_le_bytes());
     }
+
     let crc = front_crc(&out);
     if let Some(place) = out.get_mut(CRC_AT..CRC_AT + 4) {
         place.copy_from_slice(&crc.to_le_bytes());

@@ -104,6 +104,7 @@ pub(crate) async fn replay(
         look(&*fs, &root, shards, ring_bytes)
     });
     let mut plan = plan.await.ok_or(LogError::Closed)??;
+
     if planted(Bug::NoReplay) {
         plan.pieces.clear();
         plan.points.clear();
@@ -111,6 +112,7 @@ pub(crate) async fn replay(
     if plan.rings.open.is_empty() && plan.rings.leftover.is_empty() {
         return Ok(());
     }
+
     let started = env.now();
     let segments = plan.pieces.len();
     let payloads: usize = plan.pieces.values().map(Vec::len).sum();
@@ -118,6 +120,7 @@ pub(crate) async fn replay(
     for (id, (point, base)) in plan.points {
         checkpoint.replay(id, point, base);
     }
+
     let fs = env.fs.clone();
     let root = dir.to_owned();
     let checkpoint = checkpoint.clone();
@@ -130,6 +133,7 @@ pub(crate) async fn replay(
         empty(&*fs, &root, &rings, &unapplied, wall_ms)
     });
     finish.await.ok_or(LogError::Closed)??;
+
     if payloads > 0 {
         let seconds = env.now().saturating_sub(started).as_secs_f64();
         tracing::info!(segments, payloads, seconds, "replayed the journal");
@@ -165,6 +169,7 @@ fn look(fs: &dyn Fs, dir: &Path, shards: usize, ring_bytes: u64) -> Result<Plan,
     if !fs.exists(&journal).map_err(LogError::io(&journal))? {
         return Ok(plan);
     }
+
     for entry in fs.read_dir(&journal).map_err(LogError::io(&journal))? {
         let path = journal.join(&entry.name);
         if entry.name.ends_with(paths::TEMPORARY) {
@@ -176,6 +181,7 @@ fn look(fs: &dyn Fs, dir: &Path, shards: usize, ring_bytes: u64) -> Result<Plan,
             tracing::warn!(path = %path.display(), "ignoring an unknown file in the log directory");
             continue;
         };
+
         if shard >= shards || entry.len != ring_bytes {
             plan.rings.leftover.push(path.clone());
         }
@@ -186,6 +192,7 @@ fn look(fs: &dyn Fs, dir: &Path, shards: usize, ring_bytes: u64) -> Result<Plan,
             plan.rings.open.push(ring);
         }
     }
+
     Ok(plan)
 }
 
@@ -200,6 +207,7 @@ pub(crate) fn plan_ring_replay(
     if !header.open {
         return Ok(None);
     }
+
     let io = |error| LogError::io(path)(error);
     let hole = |sequence, position| LogError::Journal {
         path: path.to_owned(),
@@ -207,18 +215,21 @@ pub(crate) fn plan_ring_replay(
     };
     let found = scan::find(&*file, header.ring, header.bytes).map_err(io)?;
     let live = scan::live(found).map_err(|lost| hole(lost.sequence, lost.position))?;
+
     let mut points = BTreeMap::new();
     for found in &live.records {
         let record = scan::read(&*file, found.position, &found.head, header.bytes);
         let (head, entries) = record
             .map_err(io)?
             .ok_or_else(|| hole(found.head.sequence, Some(found.position)))?;
+
         let is_durable = head.sequence <= live.durable;
         for piece in pieces_of(&file, found.position, entries) {
             // In a record that was not known to be durable, a torn payload was never acknowledged.
             if !is_durable && !piece.is_good().map_err(io)? {
                 continue;
             }
+
             let entry = piece.entry;
             let point = SyncedPoint {
                 segment: entry.segment,
@@ -227,6 +238,7 @@ pub(crate) fn plan_ring_replay(
             };
             // The last entry wins, since data that was synced earlier may have been truncated.
             points.insert(entry.partition, (point, entry.base));
+
             let target = (entry.partition, entry.segment, entry.base);
             // Earlier payload above the entry was cut, or belongs to a replica that was removed.
             if let Some(pieces) = plan.pieces.get_mut(&target)
@@ -241,12 +253,14 @@ pub(crate) fn plan_ring_replay(
             }
         }
     }
+
     for (id, point) in points {
         let newest = plan.points.entry(id).or_insert(point);
         if newest.0.offset <= point.0.offset {
             *newest = point;
         }
     }
+
     let path = path.to_owned();
     Ok(Some(RingFile { path, file, header }))
 }
@@ -324,6 +338,7 @@ async fn apply(
         env.tasks.blocking("log-replay", Box::new(work));
         receivers.push(receiver);
     }
+
     let mut unapplied = RingSet::default();
     for receiver in receivers {
         let RingSet(rings) = receiver.await.map_err(|_| LogError::Closed)??;
@@ -350,6 +365,7 @@ fn apply_to(
         }
         Err(error) => return Err(LogError::io(path)(error)),
     };
+
     let io = |error| LogError::io(&path)(error);
     let mut length = file.len().map_err(io)?;
     for (index, piece) in pieces.iter().enumerate() {
@@ -361,6 +377,7 @@ fn apply_to(
         } = piece;
         let mut payload = vec![0; entry.length as usize];
         ring.read_exact_at(&mut payload, *at).map_err(io)?;
+
         let position = entry.position;
         if position > length {
             // The preceding bytes were synced in this file and are gone. Recovery must see that
@@ -370,6 +387,7 @@ fn apply_to(
             rest.for_each(|piece| unapplied.add(&piece.file));
             break;
         }
+
         if crc32c::crc32c(&payload) != entry.crc && !planted(Bug::UncheckedJournal) {
             // If the segment file has the payload, nothing is lost. Otherwise recovery will find
             // less than was synced.
@@ -385,11 +403,13 @@ fn apply_to(
                 continue;
             }
         }
+
         payload.truncate(*kept as usize);
         file.write_all_vectored_at(&[IoSlice::new(&payload)], position)
             .map_err(io)?;
         length = length.max(piece.end());
     }
+
     if planted(Bug::NoSyncOfReplay) {
         return Ok(());
     }

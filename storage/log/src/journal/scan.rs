@@ -88,6 +88,7 @@ pub(crate) fn live(mut found: BTreeMap<u64, FoundRecord>) -> Result<Live, Hole> 
     let Some(newest) = found.last_key_value().map(|(_, newest)| newest.head) else {
         return Ok(Live::default());
     };
+
     let durable = newest.durable;
     let mut records = Vec::new();
     let mut expected = newest.trim.max(1);
@@ -101,6 +102,7 @@ pub(crate) fn live(mut found: BTreeMap<u64, FoundRecord>) -> Result<Live, Hole> 
         expected = sequence + 1;
         records.push(found);
     }
+
     if expected <= durable {
         return Err(Hole {
             sequence: expected,

@@ -51,6 +51,7 @@ impl Write {
                 .iter()
                 .fold(0, |crc, batch| crc32c::crc32c_append(crc, batch));
         }
+
         let front = record::encode(&self.head, &self.entries);
         let batches = self.payloads.iter().flatten();
         let mut slices = vec![IoSlice::new(&front)];
@@ -58,6 +59,7 @@ impl Write {
         let bytes = front.len() + self.head.payload;
         let filling = bytes.next_multiple_of(BLOCK_BYTES) - bytes;
         slices.push(IoSlice::new(ZEROS.get(..filling).unwrap_or_default()));
+
         let result = file
             .write_all_vectored_at(&slices, self.position)
             .and_then(|()| {

@@ -141,13 +141,16 @@ impl Log {
         if journal != 0 && !(RING_BYTES_MIN..=RING_BYTES_MAX).contains(&journal) {
             return Err(LogError::Options("the journal size is out of range"));
         }
+
         let metrics = Metrics::register(metrics_registry)?;
         let options = Arc::new(options);
         let fs = PatientFs::new(&env);
         let env = env.with_fs(fs.clone());
+
         let (clean_run, checkpoint) = prepare(&env, options.dir.clone(), must_exist).await?;
         let checkpoint = Arc::new(checkpoint);
         replay(&env, &options, &checkpoint).await?;
+
         let files = Arc::new(Files::new(
             &env,
             // The other half is for active segments.
@@ -157,6 +160,7 @@ impl Log {
         ));
         let pool = Pool::new(env.clone(), options.open_files_max.div_ceil(2));
         fs.reclaim_from(&files, &pool);
+
         let alarm = SpaceAlarm::new(&options, metrics.out_of_space.clone());
         let tools = Tools {
             alarm: Arc::new(alarm),
@@ -172,6 +176,7 @@ impl Log {
             change_feeds: Arc::default(),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
         };
+
         let env = &tools.env;
         let options = &tools.options;
         let run_id = u128::from_be_bytes(env.random_uuid());
@@ -198,6 +203,7 @@ impl Log {
                 .map_err(LogError::io(&options.dir))?;
             shards.push(inbox);
         }
+
         let selector = Selector::new(env.clone(), options, tools.metrics.labels.clone());
         let inner = LogInner {
             tools,
@@ -216,6 +222,7 @@ impl Log {
             trash: Arc::default(),
             selector,
         };
+
         let inner = Arc::new(inner);
         let log = Self { inner };
         if log.inner.tools.options.scrub_bytes_per_second > 0 {
@@ -335,16 +342,19 @@ impl Log {
         if inner.closed.load(Ordering::Acquire) {
             return Err(LogError::Closed);
         }
+
         let id = spec.id;
         let name = spec.name.clone();
         let Some(mut reservation) = inner.reserve(id) else {
             return Err(LogError::AlreadyOpen(name));
         };
+
         let settings = spec.settings;
         let role = spec.role;
         let dir = paths::partition(&inner.tools.options.dir, id);
         let inbox = inner.shard_of(id).ok_or(LogError::Closed)?;
         let recover_options = inner.recover_options(&spec, open, inbox);
+
         let recover_dir = dir.clone();
         let checkpoint = inner.checkpoint.clone();
         let env = &inner.tools.env;
@@ -363,6 +373,7 @@ impl Log {
             }
             Ok::<_, LogError>(recovered)
         });
+
         let (synced, recovered) = tokio::join!(parents.sync(env), recovering);
         synced?;
         let recovered = recovered.ok_or(LogError::Closed)??;
@@ -376,6 +387,7 @@ impl Log {
             needs_producer_state,
             dropped_end,
         } = recovered;
+
         let status = match failure {
             Some(_) => Status::Failed,
             None => Status::Open,
@@ -385,21 +397,25 @@ impl Log {
             status,
             dropped_end,
         };
+
         let feeds = inner.tools.change_feeds.clone();
         let shared = SharedPartition::new(id, name, dir, state, chain, dedupe, feeds);
         let shared = Arc::new(shared);
         shared
             .needs_producer_state
             .store(needs_producer_state, Ordering::Release);
+
         inbox
             .ask(&shared, |reply| {
                 Control::Open(active.map(Box::new), settings, role, reply)
             })
             .await
             .map_err(|_| LogError::Closed)?;
+
         let partition = Partition::new(shared, inbox.clone(), inner.tools.clone());
         reservation.fill(partition.clone());
         inner.tools.change_feeds.add(id);
+
         for (segment, kind) in damaged {
             inner.tools.damages.note(id, &segment, kind);
         }
@@ -411,6 +427,7 @@ impl Log {
             // If the event is dropped, the partition's status still shows the failure.
             let _ = inner.events.try_send(event);
         }
+
         Ok(partition)
     }
 

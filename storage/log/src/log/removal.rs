@@ -60,6 +60,7 @@ impl Log {
             filled: false,
         };
         inner.tools.change_feeds.add(id);
+
         let shared = partition.shared().clone();
         // Wait for a seal in flight. The seal must not create files after the removal, where the
         // next partition of that name would find the files.
@@ -70,6 +71,7 @@ impl Log {
             // disk agree at the next start.
             Err(_) => return Err(LogError::Closed),
         }
+
         let mut segments = shared.chain.read().clone();
         segments.append(&mut shared.replacements.lock());
         let dir = shared.dir.clone();
@@ -80,11 +82,13 @@ impl Log {
             for segment in &segments {
                 tools.files.evict(segment);
             }
+
             let removed = if deletes {
                 remove_dir(&*tools.env.fs, &dir)
             } else {
                 Ok(())
             };
+
             // The last close of a deleted file blocks until the file system has freed the space.
             // That must not happen on a shard, which may hold the partition while caching the
             // partition's data.
@@ -93,6 +97,7 @@ impl Log {
             }
             removed
         };
+
         inner
             .tools
             .env

@@ -47,6 +47,7 @@ pub(super) async fn seal_begin(inner: &PartitionInner) -> Result<SealInfo, Parti
         })
         .await?;
     }
+
     let chunks = frozen
         .digest
         .chunks()
@@ -58,6 +59,7 @@ pub(super) async fn seal_begin(inner: &PartitionInner) -> Result<SealInfo, Parti
         max_timestamp: frozen.segment.state.read().max_timestamp,
         digest: digest_of_chunks(&chunks),
     };
+
     *admin = Some(frozen);
     Ok(info)
 }
@@ -82,6 +84,7 @@ pub(super) async fn seal_commit(
         Status::Failed => return Err(PartitionError::Failed),
         Status::Removed => return Err(PartitionError::Removed),
     }
+
     let last = shared.chain.read().last().cloned();
     let active = last.filter(|last| last.end().is_none());
     // A segment that an earlier, dropped call has already sealed is no longer frozen.
@@ -91,6 +94,7 @@ pub(super) async fn seal_commit(
         *admin = None;
         return Err(PartitionError::NotFrozen);
     }
+
     let (end, held) = check_step(&step, active.as_deref(), shared.ends().log_end)?;
     let last_is_here = shared.chain.read().last().is_none_or(|last| last.held);
     let needs_producer_state = shared.needs_producer_state.load(Ordering::Acquire);
@@ -105,6 +109,7 @@ pub(super) async fn seal_commit(
         saves_producer_state: frozen.is_none() && lacks_previous(shared),
         next: step.next,
     };
+
     // Appends wait for both jobs, so the jobs run concurrently.
     let fs = inner.tools.env.fs.clone();
     let sealed = shared.clone();
@@ -115,6 +120,7 @@ pub(super) async fn seal_commit(
     let next = blocking(inner, move || job.run());
     let (indexed, made) = tokio::join!(index, next);
     indexed?;
+
     let install = Box::new(Install { end, held, ..made? });
     // The shard changes the chain and the writer together, so dropping this call cannot leave only
     // one of the two changed.
@@ -123,6 +129,7 @@ pub(super) async fn seal_commit(
         .ask(shared, |reply| Control::Install(install, reply))
         .await??;
     inner.tools.newly_sealed.notify_one();
+
     if frozen_id.is_some() && !step.next.held {
         // No later file will show that the sealed segment may be deleted.
         let fs = inner.tools.env.fs.clone();
@@ -130,6 +137,7 @@ pub(super) async fn seal_commit(
         let write = move || checkpoint.write_if_left(&*fs);
         inner.tools.env.blocking("log-checkpoint", write).await;
     }
+
     if let Some(frozen) = admin.take().filter(|frozen| frozen.segment.base == end) {
         remove_empty(inner, frozen.segment).await;
     }
@@ -155,6 +163,7 @@ pub(super) async fn hold(inner: &PartitionInner, id: SegmentId) -> Result<(), Pa
     if last.held {
         return Ok(());
     }
+
     // The segment is sealed as empty, which leaves no trace, and is opened again as held.
     let mut sealed = last.spec();
     sealed.end = Some(sealed.base);
@@ -192,6 +201,7 @@ fn check_step(
             (end, whole)
         }
     };
+
     // An unclean recovery leaves a gap in the offsets, which the metadata records.
     let follows = match step.sealed {
         None => next.base == end,
@@ -261,6 +271,7 @@ impl NextJob {
                 &self.next,
             )),
         };
+
         Ok(Install {
             end: self.next.base,
             held: true,
@@ -279,6 +290,7 @@ impl NextJob {
             let batches = paths::segment(dir, self.next.base, self.next.id);
             delete_segments(fs, dir, &[batches])?;
         }
+
         // Incomplete state is not saved: a start would trust the recovery point and not ask other
         // replicas.
         if self.has_producer_state {
@@ -288,6 +300,7 @@ impl NextJob {
                 base_state::save(fs, dir, &point)?;
             }
         }
+
         // `create_active` also syncs the directory.
         create_active(
             fs,

@@ -93,6 +93,7 @@ impl Partition {
         let tools = &self.inner.tools;
         let segment = held(shared, id)?;
         let end = segment.end().unwrap_or(segment.base);
+
         let mut read = Read {
             from: segment.base.max(shared.ends().log_start),
             bytes_max: VERIFY_BYTES,
@@ -106,6 +107,7 @@ impl Partition {
             }
             read.from = chunk.next;
         }
+
         // An open file stays readable after deletion, so check that the file still exists.
         let fs = tools.env.fs.clone();
         let path = segment.path.clone();
@@ -114,6 +116,7 @@ impl Partition {
                 .map_err(|error| ReadError::Io(error.kind()))
         };
         let exists = reader::blocking(tools, exists).await?;
+
         held(shared, id)?;
         if !exists {
             tools.damages.note(shared.id, &segment, DamageKind::Missing);
@@ -254,15 +257,18 @@ impl Partition {
             if !place.held {
                 return Ok(None);
             }
+
             let mut spec = place.spec();
             spec.held = false;
             let without = Segment::not_held(&shared.name, &shared.dir, &spec);
             without.state.write().max_timestamp = place.state.read().max_timestamp;
             std::mem::replace(place, Arc::new(without))
         };
+
         let tools = &self.inner.tools;
         tools.files.evict(&removed);
         tools.damages.clear(shared.id, &removed);
+
         // Wait for a running replacement of the index file to end before another file takes the
         // name.
         let names = move || {
@@ -337,6 +343,7 @@ pub(super) async fn add(
     let checked = checked.ok_or(PartitionError::BadCopy(id))?;
     let _admin = inner.admin.lock().await;
     may_come(&inner.shared)?;
+
     let tools = inner.tools.clone();
     let corrupt = inner.shared.segment(id).filter(|segment| segment.held);
     let name = move || {
@@ -349,6 +356,7 @@ pub(super) async fn add(
         Ok(segment)
     };
     let segment = chain::blocking(inner, name).await?;
+
     inner.tools.damages.clear(inner.shared.id, &segment);
     place(&inner.shared, Arc::new(segment));
     Ok(())
@@ -359,6 +367,7 @@ pub(super) fn held(shared: &SharedPartition, id: SegmentId) -> Result<Arc<Segmen
     if let Some(waiting) = shared.replacement(id) {
         return Ok(waiting);
     }
+
     let chain = shared.chain.read();
     let found = chain.iter().find(|segment| segment.id == id);
     let end = found.and_then(|s| s.end());
@@ -385,6 +394,7 @@ fn sealed(
     if shared.status() == Status::Removed {
         return Err(PartitionError::Removed);
     }
+
     let chain = shared.chain.read();
     let found = chain.iter().find(|segment| segment.id == id);
     let found = found.filter(|segment| segment.held == is_held && segment.end().is_some());

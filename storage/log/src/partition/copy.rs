@@ -113,6 +113,7 @@ impl SegmentCopy {
         if !self.missing.contains(&number) {
             return Ok(());
         }
+
         let digest = self.chunks.get(number as usize).copied();
         let fits = bytes.len() as u64 == self.chunk_bytes(number);
         let rejected = PartitionError::BadCopy(self.spec.id);
@@ -122,6 +123,7 @@ impl SegmentCopy {
         if syncs {
             self.unsynced = 0;
         }
+
         let file = self.file.clone();
         let fs = self.tools.env.fs.clone();
         let path = self.named.clone();
@@ -136,11 +138,13 @@ impl SegmentCopy {
             }
             Ok(true)
         };
+
         let dir = self.path.parent().unwrap_or(&self.path).to_owned();
         let is_good = super::chain::blocking_in(&self.tools, &self.partition, &dir, write).await?;
         if !is_good {
             return Err(rejected);
         }
+
         self.missing.remove(&number);
         Ok(())
     }
@@ -175,6 +179,7 @@ impl SegmentCopy {
         let Some(contents) = decode_facts(tools, &spec, digest, facts) else {
             return Ok(None);
         };
+
         let fs = tools.env.fs.clone();
         let path = segment.path.clone();
         let copy = copy_path(&path);
@@ -183,6 +188,7 @@ impl SegmentCopy {
             fs.rename(&path, &copy)?;
         }
         let file = fs.open(&copy, OpenMode::Create)?;
+
         let there = file.len()?;
         let bytes = contents.header.bytes;
         let room = fs.space(&tools.options.dir)?.available;
@@ -193,6 +199,7 @@ impl SegmentCopy {
         if there > bytes {
             file.set_len(bytes)?;
         }
+
         let chunks = contents.digest.chunks().unwrap_or_default();
         Ok(Some(Self {
             tools: tools.clone(),
@@ -253,6 +260,7 @@ impl SegmentCopy {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
+
         if file.len()? < bytes || bytes > SEGMENT_BYTES_MAX {
             return Ok(None);
         }
@@ -261,6 +269,7 @@ impl SegmentCopy {
             return Ok(None);
         }
         file.set_len(bytes)?;
+
         let spec = SegmentSpec {
             held: true,
             ..segment.spec()
@@ -269,6 +278,7 @@ impl SegmentCopy {
         let created_wall_ms = own.as_ref().map(|own| own.header.created_wall_ms);
         let doubtful_bytes = if own.is_some() { 0 } else { bytes };
         let producer_state = own.map(|own| own.dedupe);
+
         let whole = Self {
             tools: tools.clone(),
             partition: segment.partition.clone(),
@@ -284,6 +294,7 @@ impl SegmentCopy {
             missing: BTreeSet::new(),
             unsynced: 0,
         };
+
         // Without a digest, only the batches can verify the file. A file that fails is kept, since
         // the file may be the last copy.
         match digest {
@@ -334,6 +345,7 @@ impl SegmentCopy {
                     .map_err(io_of)?
             }
         };
+
         let fs = &*options.fs;
         let named = &self.named;
         let digest = scan.digest.chunks().map(|chunks| digest_of_chunks(&chunks));
@@ -349,6 +361,7 @@ impl SegmentCopy {
             );
             return Ok(None);
         }
+
         rewrite(&*self.file, 0, std::mem::take(&mut self.doubtful_bytes))?;
         if !planted(Bug::NoSyncOfCopy) {
             sync(fs, &*self.file, named)?;
@@ -400,6 +413,7 @@ impl Checked {
             digest: digest_of_chunks(&copy.chunks),
         };
         let index_file = index_file::encode(&header, &copy.chunks, &scan.index, &dedupe);
+
         // The index file comes first, because the batches of a compacted segment alone cannot show
         // that none is missing.
         fs.write_atomic(&copy.path.with_extension(paths::INDEX), &index_file)?;
@@ -409,6 +423,7 @@ impl Checked {
             fs.rename(&copy.named, &copy.path)?;
             fs.sync_dir(dir)?;
         }
+
         let state = SegmentState {
             end: copy.spec.end,
             bytes: copy.bytes,

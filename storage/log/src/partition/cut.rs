@@ -42,6 +42,7 @@ pub(super) async fn cut(inner: &PartitionInner, end: Offset) -> Result<(), Parti
     if end > ends.log_end || end < ends.committed_end {
         return Err(PartitionError::CannotCut { end });
     }
+
     // A seal in progress is void, since the end changes.
     *admin = None;
     let frozen = inner.inbox.ask(shared, Control::Freeze).await??;
@@ -52,6 +53,7 @@ pub(super) async fn cut(inner: &PartitionInner, end: Offset) -> Result<(), Parti
             return Err(error);
         }
     };
+
     let cut = Cut {
         segment: frozen.segment.id,
         end,
@@ -62,6 +64,7 @@ pub(super) async fn cut(inner: &PartitionInner, end: Offset) -> Result<(), Parti
         let _ = inner.inbox.ask(shared, Control::Thaw).await;
         return Err(error);
     }
+
     let file = frozen.file.clone();
     let path = frozen.segment.path.clone();
     let position = cut.position;
@@ -77,6 +80,7 @@ pub(super) async fn cut(inner: &PartitionInner, end: Offset) -> Result<(), Parti
         }),
         None => return Err(PartitionError::Closed),
     };
+
     inner
         .inbox
         .ask(shared, |reply| Control::Recut(result, reply))
@@ -99,11 +103,13 @@ async fn prepare(
     let file = frozen.file.clone();
     let bytes = frozen.bytes;
     let segment = frozen.segment.id;
+
     blocking(inner, move || {
         let found = rebuild(&options, &shared.dir, &chain, &*file, bytes, end);
         let Some(rebuilt) = found.map_err(io_of)? else {
             return Ok(None);
         };
+
         let point = SyncedPoint {
             segment,
             offset: end,

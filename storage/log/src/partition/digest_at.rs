@@ -47,6 +47,7 @@ async fn digest_at(
     if !segment.held {
         return Ok(None);
     }
+
     if let Some(sealed_end) = segment.end() {
         if sealed_end != end {
             return Ok(None);
@@ -64,6 +65,7 @@ async fn digest_at(
         })
         .await;
     }
+
     let looked = inner.inbox.ask(&inner.shared, Control::Look).await?;
     let Some(frozen) = looked.filter(|frozen| frozen.segment.id == id) else {
         return Ok(None);

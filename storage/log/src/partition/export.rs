@@ -45,6 +45,7 @@ impl Partition {
     pub async fn export(&self, id: SegmentId) -> Result<Export, ReadError> {
         let segment = held(&self.inner.shared, id)?;
         let spanning: Arc<[_]> = self.spanning_aborted(&segment)?.into();
+
         let read = || {
             let tools = &self.inner.tools;
             let fs = tools.env.fs.clone();
@@ -57,6 +58,7 @@ impl Partition {
             read => read,
         }
         .map_err(|error| self.export_failed(&segment, error))?;
+
         Ok(Export {
             info: segment.info(),
             index_bytes,
@@ -139,6 +141,7 @@ fn read_index(
     let file = fs.read(&path, INDEX_FILE_BYTES_MAX);
     let file =
         file.map_err(|error| reader::io_error(&error, segment, offsets.start, offsets.end))?;
+
     let exported = || {
         let mut contents = index_file::decode(&file, 1, i64::MAX).ok()?;
         contents.index.aborted.merge(spanning);
@@ -148,6 +151,7 @@ fn read_index(
         if contents.header.labelled == Labelled::Seekable {
             contents.header.labelled = Labelled::Yes;
         }
+
         let chunks = contents.digest.chunks()?;
         let bytes =
             index_file::encode(&contents.header, &chunks, &contents.index, &contents.dedupe);
@@ -155,10 +159,12 @@ fn read_index(
         let is_ours = index.id() == segment.id
             && index.offsets() == offsets
             && index.bytes() == segment.state.read().bytes;
+
         let dictionary = index_file::labels(&file).ok()?;
         let dictionary = dictionary.filter(|bytes| bytes.len() <= LABELS_BYTES_MAX);
         let dictionary = dictionary.map(Bytes::copy_from_slice);
         is_ours.then(|| (index, bytes.into(), dictionary))
     };
+
     exported().ok_or_else(|| damaged(segment))
 }

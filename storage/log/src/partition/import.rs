@@ -31,6 +31,7 @@ impl Partition {
         let tools = &self.inner.tools;
         let rejected = PartitionError::CannotCopy(id);
         let spec = self.inner.shared.segment(id).ok_or(rejected)?.spec();
+
         let hashed = batches.clone();
         let hash = move || -> Vec<u128> {
             let chunks = hashed.chunks(CHUNK_BYTES as usize);
@@ -56,6 +57,7 @@ impl Partition {
         };
         let state = ProducerState::new(expiry_ms(&tools.options));
         let facts = index_file::encode(&header, &chunks, &index, &state);
+
         let mut copy = self.begin_copy(id, digest, facts.into()).await?;
         for number in 0..chunks.len() as u32 {
             let start = number as usize * CHUNK_BYTES as usize;

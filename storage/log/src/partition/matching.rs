@@ -102,6 +102,7 @@ pub(super) async fn matching(
     if segment.labelled() != Labelled::Yes {
         return Ok(Lookup::All(end));
     }
+
     let files = tools.files.clone();
     blocking(tools, move || {
         let path = segment.path.with_extension(paths::INDEX);
@@ -127,6 +128,7 @@ pub(super) async fn matching(
                 None
             }
         };
+
         let found = dictionary.and_then(|dictionary| dictionary.find_few(matches));
         Ok(match found {
             Some(positions) => Lookup::Hits(Hits {
@@ -199,12 +201,14 @@ impl Hits {
             None => located.file.clone(),
         };
         let mut reader = BatchReader::new(&*file, located.limit, SEEK_WINDOW_BYTES);
+
         let start = located.start;
         let mut walk = Walk {
             segment,
             gapless,
             at: located,
         };
+
         let before = |position: &u32| u64::from(*position) < start;
         let behind = self.positions.partition_point(before);
         let mut chunk = Chunk::empty(self.end);
@@ -220,6 +224,7 @@ impl Hits {
                 }
                 Err(error) => return Err(error),
             };
+
             let full = chunk.bytes > 0 && chunk.bytes + batch.len() > bytes_max;
             if full {
                 chunk.next = walk.at.next;
@@ -228,6 +233,7 @@ impl Hits {
             chunk.bytes += batch.len();
             chunk.batches.push(batch);
         }
+
         Ok(chunk)
     }
 }
@@ -256,6 +262,7 @@ impl Walk<'_> {
         if nearer.start > self.at.start {
             self.at = nearer;
         }
+
         let way = usize::try_from(position.saturating_sub(self.at.start)).unwrap_or(usize::MAX);
         reader.set_read_bytes(way.saturating_add(HIT_BYTES).min(SEEK_WINDOW_BYTES));
         let rule = self.gapless.unwrap_or(self.segment.rule);
@@ -269,10 +276,12 @@ impl Walk<'_> {
                     end: after.max(base.next()),
                 }
             };
+
             let header = match reader.header(self.at.start).map_err(io)? {
                 Ok(header) if rule.check(&header, self.at.next).is_ok() => header,
                 Ok(_) | Err(_) => return Err(damaged(&self.at)),
             };
+
             if self.at.start > position {
                 // The dictionary does not match the batches.
                 return Err(damaged(&self.at));
@@ -282,6 +291,7 @@ impl Walk<'_> {
                 self.at.next = header.next_offset();
                 continue;
             }
+
             // Bit rot in a batch's offset could close the gap before the batch, but not also the
             // gap after.
             if self.gapless.is_some() {
@@ -299,6 +309,7 @@ impl Walk<'_> {
                     return Err(damaged(&self.at));
                 }
             }
+
             if header.last_offset() < from {
                 return Ok(None);
             }

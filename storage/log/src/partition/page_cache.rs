@@ -94,6 +94,7 @@ fn seek(segment: &Segment, located: &Located, from: Offset) -> Option<(u64, Batc
     if !located.file.read_cached_at(window, located.start) {
         return None;
     }
+
     let mut skipped = 0;
     let mut next = located.next;
     loop {

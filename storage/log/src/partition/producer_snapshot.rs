@@ -51,6 +51,7 @@ pub(super) async fn producer_state(
             .ok_or(PartitionError::NoProducerState)?;
         (segment, before)
     };
+
     let mut led = None;
     if segment.end().is_none() {
         led = inner
@@ -61,6 +62,7 @@ pub(super) async fn producer_state(
         let chain = inner.shared.chain.read();
         led = led.filter(|_| chain.last().is_some_and(|last| last.id == id));
     }
+
     let options = inner.tools.options.clone();
     let interval = options.index_interval_bytes;
     let wall_ms = segment.created_wall_ms;
@@ -76,6 +78,7 @@ pub(super) async fn producer_state(
             }
             (None, None) => None,
         };
+
         let dedupe = match dedupe {
             Some(dedupe) => Some(dedupe),
             None => base_state::load(&*fs, &dir, segment.base, expiry_ms(&options))?.map(Arc::new),
@@ -113,6 +116,7 @@ pub(super) async fn install(
     if !shared.needs_producer_state.load(Ordering::Acquire) {
         return Ok(());
     }
+
     let active = shared.chain.read().last().cloned();
     let active = active
         .filter(|last| last.held && last.end().is_none())
@@ -120,6 +124,7 @@ pub(super) async fn install(
     if producer_state.len() > PRODUCER_STATE_BYTES_MAX {
         return Err(PartitionError::BadProducerState);
     }
+
     let options = inner.tools.options.clone();
     let fs = inner.tools.env.fs.clone();
     let dir = shared.dir.clone();
@@ -129,6 +134,7 @@ pub(super) async fn install(
         let Ok(contents) = index_file::decode(&producer_state, 1, expiry_ms(&options)) else {
             return Ok(None);
         };
+
         let header = &contents.header;
         let ours = header.segment == spec.id
             && (header.base, header.end) == (spec.base, spec.base)
@@ -141,10 +147,12 @@ pub(super) async fn install(
             put_producer_state(&*fs, &dir, &spec, &producer_state)?;
             fs.sync_dir(&dir)?;
         }
+
         Ok(Some(contents.dedupe).filter(|_| ours))
     })
     .await?
     .ok_or(PartitionError::BadProducerState)?;
+
     let install = |reply| Control::InstallProducerState(Box::new(decoded), reply);
     inner.inbox.ask(shared, install).await?
 }

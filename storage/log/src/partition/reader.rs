@@ -94,11 +94,13 @@ async fn read_below(
     if read.from >= bound {
         return Ok(Chunk::empty(read.from));
     }
+
     let cached = shared.cache.lock().read(&read, bound);
     if let Some(chunk) = cached {
         tools.metrics.read_bytes_cache.inc_by(chunk.bytes as u64);
         return Ok(chunk);
     }
+
     // A segment that compaction has emptied ends in a batch without records. That batch is returned
     // only if no later records are found.
     let mut passed: Option<Chunk> = None;
@@ -329,6 +331,7 @@ fn read_segment(
     if from >= bound {
         return Ok((Chunk::empty(from), None));
     }
+
     let sealed_end = segment.end();
     let end = sealed_end.unwrap_or(bound);
     let io = |error: io::Error| io_error(&error, segment, from, end);
@@ -336,6 +339,7 @@ fn read_segment(
     if let Some(chunk) = page_cache::try_read(files, segment, &located, read, bound) {
         return Ok((chunk, None));
     }
+
     let damaged = |position: u64, end_hint: Option<Offset>| {
         let after = segment.offset_after(files, position, end);
         let hint = end_hint.filter(|hint| *hint > from && *hint <= after);
@@ -366,6 +370,7 @@ fn read_segment(
         // Everything below the bound was compacted away.
         return Ok((Chunk::empty(bound), None));
     }
+
     let bytes_max = read.bytes_max.min(READ_BYTES_MAX);
     let wanted = if first.size_bytes() <= bytes_max {
         bytes_max
@@ -374,6 +379,7 @@ fn read_segment(
     } else {
         return Ok((Chunk::empty(from), None));
     };
+
     // The active segment needs no read-ahead, since recent writes are in the page cache.
     let reaches_end = sealed_end.is_some() && ask_ahead(segment, &located, position);
     let stop = located.limit.min(position.saturating_add(wanted as u64));
@@ -382,6 +388,7 @@ fn read_segment(
     if length == 0 {
         return Err(damaged(position, Some(first.next_offset())));
     }
+
     segment.read_ahead.ended(position, position + length as u64);
     let chunk = Chunk::of_file(&bytes, length, next);
     Ok((chunk, sealed_end.filter(|_| reaches_end)))
@@ -424,12 +431,14 @@ fn seek(
             Ok(header) if segment.rule.check(&header, next).is_ok() => header,
             Ok(_) | Err(_) => return corrupt(position, None),
         };
+
         let begins_after = header.base_offset > from;
         if let Some((before, passed)) = passed.take_if(|_| begins_after)
             && reader.batch(before, &passed)?.is_err()
         {
             return corrupt(before, Some(header.base_offset));
         }
+
         let is_last = match sealed_end {
             Some(end) => header.next_offset() >= end,
             None => position + header.size_bytes() as u64 >= located.limit,
@@ -444,6 +453,7 @@ fn seek(
         } else {
             passed = Some((position, header));
         }
+
         position += header.size_bytes() as u64;
         next = header.next_offset();
     }

@@ -21,6 +21,7 @@ impl Partition {
             let before = chain.iter().take_while(|other| other.id != segment.id);
             before.map(|other| other.spec()).collect::<Vec<_>>()
         };
+
         let of = segment.clone();
         let work = move || {
             let _names = of.names.lock();
@@ -34,6 +35,7 @@ impl Partition {
             }
             Ok(is_new)
         };
+
         let path = segment.path.display();
         match tools.env.blocking("log-index", work).await {
             Some(Ok(false)) | None => false,

@@ -52,6 +52,7 @@ impl Partition {
         let shared = &self.inner.shared;
         let tools = &self.inner.tools;
         let segment = lacking(shared, id)?;
+
         let with = tools.clone();
         let of = segment.clone();
         let longest = chain::blocking(&self.inner, move || {
@@ -63,6 +64,7 @@ impl Partition {
                 .max_by_key(|prefix| prefix.end))
         });
         let prefix = longest.await?.map(Arc::new);
+
         let kind = match prefix {
             Some(_) => DamageKind::Short,
             None => DamageKind::Missing,
@@ -95,6 +97,7 @@ impl Remnant {
         let Some(prefix) = self.prefix.clone().filter(|_| from < self.end) else {
             return Ok(None);
         };
+
         let read = move || {
             prefix
                 .read(from, bytes_max)
@@ -137,12 +140,14 @@ impl Prefix {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file?,
         };
+
         let rule = BatchRule::of(&segment.spec());
         let mut index = Index::new(segment.base, tools.options.index_interval_bytes);
         let mut bytes = 0;
         let mut end = segment.base;
         let mut open = OpenTransactions::default();
         let mut aborted = Vec::new();
+
         let mut batches = BatchReader::new(&*file, file.len()?, WINDOW_BYTES);
         while let Ok(header) = batches.header(bytes)?
             && rule.check(&header, end).is_ok()
@@ -156,6 +161,7 @@ impl Prefix {
             end = header.next_offset();
         }
         aborted.extend(open.abandon());
+
         Ok(Some(Self {
             file,
             rule,

@@ -178,6 +178,7 @@ fn splice(
         .ok_or(rejected)?;
     let range = begins..begins + old.len();
     let run = chain.get(range.clone()).ok_or(rejected)?;
+
     let same = run.iter().map(|segment| &segment.id).eq(old);
     let covers = run.first().is_some_and(|first| first.base == new.base)
         && run.last().is_some_and(|last| last.end() == new.end());
@@ -194,6 +195,7 @@ async fn discard(inner: &PartitionInner, new: SegmentSpec) {
     if inner.shared.has_segment(new.id) {
         return;
     }
+
     let segment = inner.shared.take_replacement(new.id);
     let segment = segment.unwrap_or_else(|| {
         Arc::new(Segment::not_held(

@@ -66,6 +66,7 @@ impl Partition {
         let Some(segment) = shared.segment(id).filter(|_| self.has_failed()) else {
             return Ok(None);
         };
+
         chain::blocking(&self.inner, move || {
             let fs = &*tools.env.fs;
             let path = &segment.path;

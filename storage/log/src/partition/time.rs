@@ -224,10 +224,12 @@ fn max_in(
     if best.is_some_and(|(_, timestamp)| highest < timestamp) {
         return Ok(None);
     }
+
     let whole = range.start <= segment.base && end.is_some_and(|end| end <= range.end);
     if whole && let Some(found) = find_in(files, segment, highest, range)? {
         return Ok(Some(found));
     }
+
     // Part of the segment is outside the range, and may hold the highest timestamp. Scan every
     // batch in the range.
     let mut top: TimeFound = None;
@@ -265,6 +267,7 @@ fn walk(
         .locate_timestamp(files, at_least, start)
         .map_err(io)?;
     let mut reader = BatchReader::new(&*located.file, located.limit, WINDOW_BYTES);
+
     let mut position = located.start;
     let mut next = located.next;
     while position < located.limit {
@@ -283,6 +286,7 @@ fn walk(
         if header.base_offset >= range.end {
             return Ok(None);
         }
+
         if header.last_offset() >= range.start {
             let batch = reader.batch(position, &header).map_err(io)?;
             let batch = batch.map_err(|_| BadBatch);
@@ -292,9 +296,11 @@ fn walk(
                 Err(BadBatch) => return Err(damaged(header.base_offset)),
             }
         }
+
         next = header.next_offset();
         position += header.size_bytes() as u64;
     }
+
     // The segment has fewer batches than expected, and the record may be among the missing ones.
     if next < end.min(range.end) {
         return Err(ReadError::Damaged {

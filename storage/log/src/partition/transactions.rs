@@ -162,6 +162,7 @@ impl Partition {
             let within = within.filter(|segment| segment.end().is_none_or(|end| from < end));
             within.cloned().collect()
         };
+
         let mut aborted = Vec::new();
         for segment in segments {
             if !segment.held {

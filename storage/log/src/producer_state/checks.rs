@@ -28,6 +28,7 @@ impl ProducerState {
         let producer = self.producers.get(header.producer_id);
         let is_open = producer.is_some_and(|producer| producer.in_transaction);
         let last_marker = producer.and_then(|producer| producer.last_marker);
+
         if let Some(marker) = marker {
             // A marker without a bumped epoch belongs to the previous transaction. The maximum
             // epoch is exempt, since that epoch cannot be bumped.
@@ -43,6 +44,7 @@ impl ProducerState {
             }
             return Ok(());
         }
+
         let has_ended = matches!(fencing, Fencing::Guard(guard)
             if guard.last_marker != last_marker.map(|last| last.offset));
         match is_transactional_data(header) {

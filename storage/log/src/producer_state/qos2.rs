@@ -172,8 +172,10 @@ impl Qos2 {
         if !self.map.contains_key(&id.session) {
             self.make_room(now_ms);
         }
+
         self.evicted_below = self.evicted_below.min(end);
         self.places += 1;
+
         let mut previous = None;
         let session = self
             .map
@@ -186,11 +188,13 @@ impl Qos2 {
                 below: end,
                 seen: VecDeque::new(),
             });
+
         session.epoch = session.epoch.max(id.epoch);
         session.last_seen_ms = now_ms;
         session.place = self.places;
         session.below = end;
         session.seen.push_back(id.sequence);
+
         let evicted = if session.seen.len() > SEQUENCES_MAX {
             session.seen.pop_front()
         } else {
@@ -224,9 +228,11 @@ impl Qos2 {
         if self.map.len() < self.sweep_at {
             return;
         }
+
         let expiry_ms = self.wall_expiry_ms();
         self.map
             .retain(|id, session| !session.is_expired(id, now_ms, expiry_ms));
+
         if self.map.len() >= SESSIONS_MAX {
             // After a scan all sessions have the same last-seen time, so the publish order decides
             // which was idle longest. The order is total, so the same log always yields the same
@@ -239,6 +245,7 @@ impl Qos2 {
                     *id,
                 )
             };
+
             let mut ages: Vec<_> = self.map.iter().map(age).collect();
             let transient = ages
                 .iter()
@@ -248,11 +255,13 @@ impl Qos2 {
             // evict.
             let evicted = transient.clamp(ages.len() / 64, ages.len() / 8);
             let (_, &mut limit, _) = ages.select_nth_unstable(evicted);
+
             let gone = self.map.iter().filter(|entry| age(*entry) < limit);
             let ends = gone.map(|(_, session)| session.below);
             self.evicted_below = ends.fold(self.evicted_below, Offset::max);
             self.map.retain(|id, session| age((id, session)) >= limit);
         }
+
         self.sweep_at = (self.map.len() * 2).clamp(SWEEP_AT_MIN, SESSIONS_MAX);
     }
 
@@ -275,6 +284,7 @@ impl Qos2 {
     pub(crate) fn decode(section: &[u8], expiry_ms: i64) -> Option<Self> {
         let mut qos2 = Self::new(expiry_ms);
         qos2.evicted_below = UNKNOWN;
+
         let mut fields = Fields(section);
         while !fields.0.is_empty() {
             let id = fields.take::<16>()?;
@@ -287,6 +297,7 @@ impl Qos2 {
             let seen = (0..count)
                 .map(|_| fields.u64())
                 .collect::<Option<VecDeque<u64>>>()?;
+
             qos2.map.insert(
                 id,
                 Session {
@@ -301,6 +312,7 @@ impl Qos2 {
                 return None;
             }
         }
+
         qos2.sweep_at = (qos2.map.len() * 2).clamp(SWEEP_AT_MIN, SESSIONS_MAX);
         Some(qos2)
     }

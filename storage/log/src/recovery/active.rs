@@ -81,6 +81,7 @@ pub(super) fn open(
     // An index file of an unsealed segment would soon be out of date.
     let index_path = path.with_extension(paths::INDEX);
     delete_file(fs, &index_path).map_err(LogError::io(&index_path))?;
+
     let mut point = read_point(options, &path, spec)?;
     let synced = later(
         options.synced.filter(|s| s.segment == spec.id),
@@ -89,6 +90,7 @@ pub(super) fn open(
     if options.open.on_loss == OnLoss::Salvage {
         point = salvage::fitting_point(options, &path, point)?;
     }
+
     let mut opening = Opening {
         producer_state_known,
         began: point.is_some(),
@@ -98,6 +100,7 @@ pub(super) fn open(
         spec,
         path,
     };
+
     let file = match options.pool.open(&opening.path, OpenMode::ReadWrite) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -109,9 +112,11 @@ pub(super) fn open(
         }
         Err(error) => return Err(LogError::io(opening.path)(error)),
     };
+
     let len = file.len().map_err(LogError::io(&opening.path))?;
     // Nothing is appended until the producer state is known.
     opening.began |= len > 0;
+
     let is_new = point.is_none();
     let start = match opening.start_at(point, &*file, len)? {
         Some(start) => start,
@@ -257,6 +262,7 @@ impl Opening<'_> {
                 is_corrupt: false,
             });
         }
+
         let state = SegmentState {
             end: None,
             bytes: 0,
@@ -268,6 +274,7 @@ impl Opening<'_> {
             partition = %self.options.partition, %failure,
             "the partition has failed and is read-only"
         );
+
         Ok(RecoveredActive {
             segment: Arc::new(Segment::new(
                 &options.partition,
@@ -296,6 +303,7 @@ impl Opening<'_> {
         let Some(contents) = point else {
             return Ok(None);
         };
+
         let header = &contents.header;
         // In a salvage, the recovery point is trusted over the corrupt file.
         let goes_on = header.bytes <= len
@@ -314,6 +322,7 @@ impl Opening<'_> {
                 .verify_last(file)
                 .map_err(LogError::io(&self.path))?
         };
+
         let Some(digest) = digest else {
             tracing::warn!(
                 partition = %self.options.partition, path = %self.path.display(),
@@ -322,6 +331,7 @@ impl Opening<'_> {
             );
             return Ok(None);
         };
+
         Ok(Some(Start {
             scan: Scan {
                 position: contents.header.bytes,
@@ -375,6 +385,7 @@ impl Opening<'_> {
         let saved_position = start.scan.position;
         let mut scan = scan(&*file, &scan_options, start.scan, &mut dedupe)
             .map_err(LogError::io(&self.path))?;
+
         let is_corrupt = self.salvages() && self.synced_bytes() <= len;
         if let Some(synced) = self.synced.filter(|_| self.salvages()) {
             let may_end;
@@ -384,6 +395,7 @@ impl Opening<'_> {
             self.synced
                 .take_if(|synced| may_end && scan.position < synced.position);
         }
+
         if self.salvages()
             && scan.position >= self.synced_bytes()
             && let Some(end) = self.sound_end(&*file, &scan_options, &scan)?
@@ -397,9 +409,11 @@ impl Opening<'_> {
         self.options
             .progress
             .scanned(scan.position - saved_position);
+
         if scan.position < self.synced_bytes() && !planted(Bug::CutBelowSynced) {
             return self.damaged(file, len, scan, dedupe);
         }
+
         self.check_tail(&*file, &scan_options, &scan)?;
         if scan.position < len {
             let reason = scan.bad.as_ref().map(ToString::to_string);
@@ -413,6 +427,7 @@ impl Opening<'_> {
                 .map_err(LogError::io(&self.path))?;
         }
         self.make_durable(&*file, scan.position, len)?;
+
         let segment = active_segment(
             &self.options.partition,
             self.dir,
@@ -427,6 +442,7 @@ impl Opening<'_> {
             // safe, since retention then deletes nothing early.
             segment.note_write(self.options.wall_ms);
         }
+
         let mut active = Active::new(segment.clone(), file, scan.next, scan.position, scan.digest);
         active.saved_position = saved_position;
         Ok(RecoveredActive {
@@ -513,12 +529,14 @@ impl Opening<'_> {
         if self.options.open.on_loss == OnLoss::Reject {
             return Err(LogError::ActiveSegmentLost(self.path));
         }
+
         let reason = scan.bad.as_ref().map(ToString::to_string);
         let failure = self.failure(scan.position);
         tracing::error!(
             partition = %self.options.partition, %failure, reason,
             "the partition has failed and is read-only"
         );
+
         let spec = self.spec;
         let options = self.options;
         let index = index_headers(
@@ -529,6 +547,7 @@ impl Opening<'_> {
             len,
         )
         .map_err(LogError::io(&self.path))?;
+
         Ok(RecoveredActive {
             segment: active_segment(
                 &self.options.partition,

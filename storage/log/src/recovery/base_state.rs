@@ -74,11 +74,13 @@ pub(super) fn recover(
     let Some(active) = active.filter(|_| spec.has_tiered() && !follows_held) else {
         return Ok(None);
     };
+
     let fs = &*options.fs;
     let expiry_ms = options.expiry_ms;
     if let Some(state) = load(fs, dir, active.base, expiry_ms).map_err(LogError::io(dir))? {
         return Ok(Some(state));
     }
+
     let state = of_leftover_index(fs, dir, active.base, expiry_ms).map_err(LogError::io(dir))?;
     if let Some(state) = &state {
         let point = base_point(active, options.index_interval, options.wall_ms, state);

@@ -35,6 +35,7 @@ pub(crate) fn rebuild(
     let Some((spec, sealed)) = chain.split_last() else {
         return Ok(None);
     };
+
     let path = paths::segment(dir, spec.base, spec.id);
     let (begin, mut dedupe) = match read_point(options, &path, spec)? {
         Some(point) if point.header.end > end => return Ok(None),
@@ -57,6 +58,7 @@ pub(crate) fn rebuild(
             (begin, dedupe_after(options, dir, held_run(sealed))?)
         }
     };
+
     let scan_options = ScanOptions {
         rule: BatchRule::of(spec),
         limit: bytes,

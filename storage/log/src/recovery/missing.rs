@@ -27,10 +27,12 @@ pub(super) fn find(
     let Some(active) = active.filter(|last| asks && last.end.is_none() && last.held) else {
         return Ok(None);
     };
+
     let path = paths::segment(dir, active.base, active.id);
     if options.fs.exists(&path).map_err(LogError::io(&path))? {
         return Ok(None);
     }
+
     // A replica that keeps up creates a segment's file before the previous segment is deleted.
     let keeps_up = on_loss == OnLoss::Reject || options.open.is_in_sync;
     let has_deleted_all = keeps_up && spec.segments.len() == 1;

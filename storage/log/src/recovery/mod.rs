@@ -109,6 +109,7 @@ pub(crate) fn recover(
     let missing = missing::find(options, dir, spec)?;
     let saved = base_state::recover(options, dir, spec)?;
     let replaced = tidy(options, dir, spec)?;
+
     let mut chain = Vec::with_capacity(spec.segments.len());
     let mut damaged = Vec::new();
     for (at, segment) in sealed.iter().enumerate() {
@@ -121,6 +122,7 @@ pub(crate) fn recover(
         damaged.extend(damage.map(|kind| (segment.clone(), kind)));
         chain.push(segment);
     }
+
     let incomplete = sealed
         .last()
         .zip(damaged.last())
@@ -128,12 +130,14 @@ pub(crate) fn recover(
     if let Some(path) = missing {
         missing::accept(options, path, incomplete.is_some())?;
     }
+
     let dedupe_after_sealed = || sealed::dedupe_after(options, dir, held_run(&sealed));
     let first = spec.segments.first().map_or(spec.log_start, |s| s.base);
     let last_end = spec.segments.iter().rev().find_map(|segment| segment.end);
     let mut end = last_end.unwrap_or(first);
     let mut active = None;
     let mut failure = None;
+
     let mut needs_producer_state = saved.is_none() && !is_producer_state_known(spec, &sealed, end);
     // If the last sealed segment is short and has no index file, the producer state must come from
     // another copy.
@@ -142,6 +146,7 @@ pub(crate) fn recover(
         && incomplete.is_some_and(|(last, (segment, _))| {
             good_header(&*options.fs, &segment.path, last).is_none()
         });
+
     let mut dedupe;
     let last = spec.segments.last().filter(|s| s.end.is_none());
     if let Some(last) = last.filter(|last| last.held) {
@@ -153,6 +158,7 @@ pub(crate) fn recover(
         if found.failure.is_none() {
             replaced::remove_points(options, dir, &replaced)?;
         }
+
         needs_producer_state &= !found.began;
         if found.is_corrupt {
             damaged.push((found.segment.clone(), DamageKind::Damaged));
@@ -169,6 +175,7 @@ pub(crate) fn recover(
             end = last.base;
         }
     }
+
     let ends = ends_of(spec, end);
     dedupe.transactions.spanning.remove_below(ends.log_start);
     Ok(Recovered {
@@ -301,6 +308,7 @@ fn tidy(
     let mut rubbish = Vec::new();
     let mut gone = BTreeSet::new();
     let first = spec.segments.first().map(|segment| segment.base);
+
     let mut entries = fs.read_dir(dir).map_err(LogError::io(dir))?;
     // Segment files come last, since an index file or recovery point without one would look like a
     // loss.
@@ -315,6 +323,7 @@ fn tidy(
         if entry.name == paths::PRODUCER_STATE {
             continue;
         }
+
         let Ok((base, id, extension)) = paths::parse_segment(&entry.name) else {
             tracing::warn!(
                 partition = %spec.name, path = %path.display(),
@@ -326,6 +335,7 @@ fn tidy(
             replaced.push(entry.name);
             continue;
         }
+
         let known = spec.segments.iter().find(|s| s.id == id && s.base == base);
         if let Some(known) = known {
             // The recovery point of a sealed segment is obsolete once the index file exists.
@@ -337,6 +347,7 @@ fn tidy(
             }
             continue;
         }
+
         // If an unclean recovery kept nothing of a segment, the metadata has no record of that
         // segment (R48).
         let is_left_out = |first: Offset| {
@@ -352,6 +363,7 @@ fn tidy(
             delete_file(fs, &path).map_err(LogError::io(&path))?;
             continue;
         }
+
         let what = format!("{}-{}-{}", spec.id.topic.0, spec.id.index.0, entry.name);
         let place = trash::put(fs, &options.log_dir, &path, &what, options.wall_ms)
             .map_err(LogError::io(&path))?;
@@ -360,10 +372,12 @@ fn tidy(
             "segment file is not in the metadata: moved to the trash, to be deleted in one day"
         );
     }
+
     if !gone.is_empty() {
         let gone: Vec<PathBuf> = gone.into_iter().collect();
         delete_segments(fs, dir, &gone).map_err(LogError::io(dir))?;
     }
+
     // Temporary files are deleted last, since such a file explains the other leftovers of an
     // operation.
     for path in rubbish {

@@ -307,6 +307,7 @@ impl PointDraft {
         // replacement is always synced.
         let replaces = fs.exists(&path).unwrap_or(true);
         let sync = sync || replaces || self.bytes > UNSYNCED_BYTES_MAX;
+
         let saved = match self.write(fs, interval, sync) {
             Ok(saved) => saved,
             Err(error) => {
@@ -317,6 +318,7 @@ impl PointDraft {
                 false
             }
         };
+
         if segment.end().is_none() {
             return saved;
         }
@@ -330,6 +332,7 @@ impl PointDraft {
         let (Some(index), Some(chunks)) = (self.index(interval), self.digest.chunks()) else {
             return Ok(false);
         };
+
         let (min_timestamp, max_timestamp) = self.time_range;
         let header = Header {
             labelled: Labelled::NotYet,
@@ -345,6 +348,7 @@ impl PointDraft {
             digest: digest_of_chunks(&chunks),
         };
         let bytes = index_file::encode(&header, &chunks, &index, &self.dedupe);
+
         let path = self.segment.path.with_extension(paths::SNAPSHOT);
         // After a power cut the file is the old point or the new point, and both are valid.
         put_point(fs, &path, &bytes, sync)?;

@@ -85,6 +85,7 @@ pub(super) fn scan_past_corruption(
         let stated_end = header
             .as_ref()
             .map(|header| start + header.size_bytes() as u64);
+
         let candidates = stated_end.into_iter().chain(start + 1..limit);
         let sound = first_sound(&mut reader, options.rule, scanned.next, candidates, synced)?;
         let at_synced = Some((synced.position, synced.offset));
@@ -92,6 +93,7 @@ pub(super) fn scan_past_corruption(
         let Some((position, next)) = sound.or(at_synced) else {
             return Ok((scanned, is_short));
         };
+
         let is_data = |header: BatchHeader| {
             !header.attributes.is_control() && header.size_bytes() > MARKER_BYTES
         };
@@ -99,11 +101,13 @@ pub(super) fn scan_past_corruption(
         if !is_one_data_batch && dedupe.transactions.producers().next().is_some() {
             return Ok((scanned, false));
         }
+
         scanned.index.push_corrupt(scanned.next, start);
         digest_as_corrupt(file, start..position, &mut scanned.digest)?;
         (scanned.position, scanned.next, scanned.bad) = (position, next, None);
         scanned = scan(file, options, scanned, dedupe)?;
     }
+
     Ok((scanned, true))
 }
 

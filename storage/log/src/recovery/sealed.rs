@@ -77,6 +77,7 @@ pub(crate) fn rebuild_index(
     if decoded(options, dir, &spec)?.is_some() {
         return Ok(false);
     }
+
     let header = good_header(&*options.fs, &segment.path, &spec);
     let mut dedupe = dedupe_before(options, dir, before)?;
     let (_, damage) = rebuild(options, dir, &spec, header, &mut dedupe)?;
@@ -121,6 +122,7 @@ pub(super) fn dedupe_after(
             break;
         }
     }
+
     for (spec, point) in unread.into_iter().rev() {
         let path = paths::segment(dir, spec.base, spec.id);
         match options.fs.open(&path, OpenMode::Read) {
@@ -229,6 +231,7 @@ pub(super) fn scan_sealed(
         wall_ms: options.wall_ms,
         decompressed_bytes_max: options.decompressed_bytes_max,
     };
+
     let mut scanned = Scan::new(spec.base, options.index_interval);
     if let Some(point) = point {
         // The point's producer state covers the batches below the point, and the earlier segments
@@ -239,6 +242,7 @@ pub(super) fn scan_sealed(
         scan_options.stop_at = spec.end;
         *dedupe = point.dedupe;
     }
+
     if scanned.bad.is_none() {
         scanned = scan(file, &scan_options, scanned, dedupe)?;
     }
@@ -273,6 +277,7 @@ fn rebuild(
         }
         Err(error) => return Err(LogError::io(path)(error)),
     };
+
     let point = last_point(options, dir, spec)?;
     let synced_bytes = point.as_ref().map_or(0, |point| point.header.bytes);
     let whole_point = point.as_ref().map(|point| point.header);
@@ -280,6 +285,7 @@ fn rebuild(
     let created_wall_ms = sealed
         .or(whole_point)
         .map_or(options.wall_ms, |header| header.created_wall_ms);
+
     let scan = scan_sealed(options, &*file, spec, point, dedupe).map_err(LogError::io(&path))?;
     state.max_timestamp = scan.index.max_timestamp();
     // The scan has hashed every byte, so no chunk is missing.
@@ -288,6 +294,7 @@ fn rebuild(
     let is_other = sealed
         .as_ref()
         .is_some_and(|sealed| sealed.digest != digest);
+
     if Some(scan.next) != spec.end || is_other {
         let reason = scan.bad.as_ref().map(ToString::to_string);
         tracing::error!(
@@ -301,6 +308,7 @@ fn rebuild(
         let segment = Segment::new(&options.partition, dir, spec, options.wall_ms, state);
         return Ok((Arc::new(segment), Some(DamageKind::Damaged)));
     }
+
     state.bytes = scan.position;
     if file.len().map_err(LogError::io(&path))? > scan.position {
         file.set_len(scan.position).map_err(LogError::io(&path))?;
@@ -311,6 +319,7 @@ fn rebuild(
     }
     file.give_back();
     file.sync_all().map_err(LogError::io(&path))?;
+
     let (min_timestamp, max_timestamp) = scan.index.time_range();
     let header = Header {
         labelled: Labelled::NotYet,
@@ -329,6 +338,7 @@ fn rebuild(
     let index_path = path.with_extension(paths::INDEX);
     fs.write_atomic(&index_path, &bytes)
         .map_err(LogError::io(&index_path))?;
+
     let segment = Segment::new(&options.partition, dir, spec, created_wall_ms, state);
     Ok((Arc::new(segment), None))
 }

@@ -340,6 +340,7 @@ impl Segment {
         if let Some(found) = self.aborted_in_memory(files, range.clone()) {
             return found;
         }
+
         let bytes = self.state.read().bytes;
         let open = files.get(self, bytes);
         let open = open.map_err(|error| io_error(&error, self, range.start, range.end))?;
@@ -399,6 +400,7 @@ impl Segment {
                 });
             }
         }
+
         let open = open(limit)?;
         let (start, next) = find(&open.index);
         Ok(Located {

@@ -113,6 +113,7 @@ impl Files {
         if let Some(open) = self.cached(segment.id) {
             return Ok(open);
         }
+
         let file = self.fs.open(&segment.path, OpenMode::Read)?;
         let file = bad_sectors::of_sealed(
             file,
@@ -120,6 +121,7 @@ impl Files {
             &segment.path,
             Some(self.clock.clone()),
         );
+
         let (index, chunks) = match self.load_index(segment) {
             Some((index, digest)) => (index, digest.chunks()),
             // The index is derived data, which can always be rebuilt from the batches.
@@ -130,6 +132,7 @@ impl Files {
             }
         };
         let index = Arc::new(index);
+
         let is_compacted = segment.rule.compacted_from.is_some();
         let checks = chunks
             .filter(|_| is_compacted)

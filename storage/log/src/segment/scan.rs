@@ -181,9 +181,11 @@ impl<'a> BatchReader<'a> {
             }
         };
         self.start = position;
+
         let room = usize::try_from(self.limit - position).unwrap_or(usize::MAX);
         let wanted = len.max(self.read_bytes).min(room);
         self.window.resize(wanted.max(kept), 0);
+
         let mut filled = kept;
         while filled < self.window.len() {
             let offset = position + filled as u64;
@@ -195,6 +197,7 @@ impl<'a> BatchReader<'a> {
                 Err(error) => return Err(error),
             }
         }
+
         self.window.truncate(filled);
         Ok(filled >= len)
     }
@@ -302,11 +305,13 @@ pub(crate) fn index_headers(
     let mut position = 0;
     let mut next = base;
     let mut open = OpenTransactions::default();
+
     while let Ok(header) = reader.header(position)? {
         if rule.check(&header, next).is_err() {
             break;
         }
         index.push(&header, position);
+
         let mut marker = None;
         if header.attributes.is_control() {
             match reader.batch(position, &header)? {
@@ -317,9 +322,11 @@ pub(crate) fn index_headers(
         if let Some(aborted) = open.observe(&header, marker).aborted(header.producer_id) {
             index.aborted.push(aborted);
         }
+
         position += header.size_bytes() as u64;
         next = header.next_offset();
     }
+
     if position < limit {
         index.undecided_from = index.undecided_from.or_else(|| open.first());
     }

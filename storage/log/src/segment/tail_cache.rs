@@ -191,6 +191,7 @@ impl ShardCache {
         let is_surplus = |bytes, run: &Run| {
             bytes > limits.max || (bytes > limits.reserved && now > run.cached_at + RECENT)
         };
+
         let before = self.bytes;
         while (self.queue.front()).is_some_and(|oldest| is_surplus(self.bytes, oldest))
             && let Some(oldest) = self.queue.pop_front()
@@ -198,6 +199,7 @@ impl ShardCache {
             self.bytes -= oldest.bytes;
             oldest.shared.cache.lock().pop(oldest.end);
         }
+
         self.share.set(self.bytes, limits);
         metrics.cache_bytes.sub((before - self.bytes) as i64);
     }

@@ -125,6 +125,7 @@ impl RunBuilder {
         if header.next_offset() <= self.next {
             return true;
         }
+
         let is_readable = if header.attributes.is_control() {
             Some(true)
         } else {
@@ -146,6 +147,7 @@ impl RunBuilder {
                 }
             }
         }
+
         self.skip_to(header.next_offset());
         self.next == header.next_offset()
     }
@@ -160,6 +162,7 @@ impl RunBuilder {
         self.decoded_bytes += batch.len();
         let opened = records(batch, self.decompressed_bytes_max).ok()?;
         self.decoded_bytes += opened.body_bytes().saturating_sub(batch.len());
+
         let count = usize::try_from(header.record_count).unwrap_or(0);
         let bytes = opened.body_bytes() + count * size_of::<(i32, u32)>() + ENTRY_BYTES;
         // A scan does not know the outcome of a transaction.
@@ -167,6 +170,7 @@ impl RunBuilder {
             && u32::try_from(bytes).is_ok()
             && !header.attributes.is_transactional();
         let mut places = Vec::with_capacity(if is_kept { count } else { 0 });
+
         let mut walk = opened.iter();
         while let Some(record) = walk.next() {
             let record = record.ok()?;
@@ -174,6 +178,7 @@ impl RunBuilder {
                 let end = opened.body_bytes() - walk.remaining_bytes();
                 places.push(((record.offset.0 - header.base_offset.0) as i32, end as u32));
             }
+
             if record.offset < self.next {
                 continue;
             }
@@ -181,6 +186,7 @@ impl RunBuilder {
             if self.is_full() {
                 return Some(false);
             }
+
             let posting = self.posting(record.offset);
             indexer.labels(header, &record, &mut |label| {
                 let label = &label[..label.len().min(LABEL_BYTES_MAX)];
@@ -191,6 +197,7 @@ impl RunBuilder {
             self.records += 1;
             self.next = record.offset.next();
         }
+
         if is_kept {
             self.keep_bytes -= bytes;
             let batch = DecodedBatch::from_parts(*header, opened.into_body(), places);
@@ -212,12 +219,14 @@ impl RunBuilder {
             places[*number] = total;
             total += self.labels.entries[*number].count as usize;
         }
+
         let mut postings = vec![0; total];
         for (number, posting) in &self.postings {
             let place = &mut places[*number as usize];
             postings[*place] = *posting;
             *place += 1;
         }
+
         let mut table = Table::with_capacity(order.len(), self.labels.bytes.len(), total);
         let mut start = 0;
         for number in order {
@@ -225,6 +234,7 @@ impl RunBuilder {
             table.push(self.labels.label(number), own.iter().copied());
             start = places[number];
         }
+
         let offsets = self.bounds.start..self.next;
         let coverage = Coverage {
             fingerprint: indexer.fingerprint(offsets.clone()),
@@ -272,6 +282,7 @@ impl Interner {
             }
             slot = (slot + 1) & mask;
         }
+
         let number = self.entries.len() as u32;
         let start = self.bytes.len() as u32;
         self.bytes.extend_from_slice(label);
@@ -283,6 +294,7 @@ impl Interner {
             last_posting: posting,
         });
         self.slots[slot] = number;
+
         if self.entries.len() * 2 > self.slots.len() {
             self.grow();
         }

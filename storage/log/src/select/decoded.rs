@@ -118,6 +118,7 @@ impl Selection {
             self.bytes.extend_from_slice(record);
             return batch.header.next_offset();
         }
+
         if (self.open.as_ref()).is_some_and(|open| open.original.header != batch.header) {
             self.close();
         }
@@ -131,6 +132,7 @@ impl Selection {
                 last_delta: 0,
             }
         });
+
         open.count += 1;
         open.last_delta = (offset.0 - batch.header.base_offset.0) as i32;
         self.bytes.extend_from_slice(record);

@@ -89,12 +89,14 @@ impl DictionaryWriter {
                 write_postings(&mut self.blocks, postings);
                 previous = label;
             }
+
             let block = &self.blocks[start..];
             write_bytes(&mut places, first);
             write_varint(&mut places, block.len() as u32);
             places.extend_from_slice(&crc32c::crc32c(block).to_le_bytes());
             count += 1;
         }
+
         let out = &mut self.runs;
         let coverage = &run.coverage;
         out.extend_from_slice(&coverage.offsets.start.0.to_le_bytes());
@@ -209,6 +211,7 @@ impl StoredRun {
         if offsets.start.0 < 0 || !(1..=i64::from(u32::MAX)).contains(&span) {
             return None;
         }
+
         let mut coverage = Coverage {
             offsets,
             records: fields.u32()?,
@@ -216,6 +219,7 @@ impl StoredRun {
             unlabelled: Vec::new(),
         };
         read_postings(fields, &mut coverage.unlabelled)?;
+
         let mut blocks: Vec<Block> = Vec::new();
         for _ in 0..read_varint(fields)? {
             let first_label: Box<[u8]> = read_bytes(fields)?.into();
@@ -233,6 +237,7 @@ impl StoredRun {
                 crc: fields.u32()?,
             });
         }
+
         Some(Self { coverage, blocks })
     }
 

@@ -89,10 +89,12 @@ impl<'a> Fetch<'a> {
         let end = end.min(self.read.end);
         let offsets = &offsets[..offsets.partition_point(|offset| *offset < end)];
         let offsets = &offsets[offsets.partition_point(|offset| *offset < self.next)..];
+
         for (number, offset) in offsets.iter().copied().enumerate() {
             if offset < self.next {
                 continue;
             }
+
             self.next = offset;
             let held = self.batch.take();
             let batch = match held.filter(|batch| offset < batch.header.next_offset()) {
@@ -107,6 +109,7 @@ impl<'a> Fetch<'a> {
                     Located::Gap(_) => return Ok(false),
                 },
             };
+
             let is_hidden = self.source.hides_aborted() && batch.is_aborted == Some(true);
             if let Some(record) = batch.record(offset).filter(|_| !is_hidden) {
                 let bytes = self.selection.size_bytes() + BATCH_HEADER_BYTES + record.len();
@@ -118,6 +121,7 @@ impl<'a> Fetch<'a> {
             }
             self.batch = Some(batch);
         }
+
         self.next = self.next.max(end);
         Ok(self.next < self.read.end)
     }
@@ -196,6 +200,7 @@ impl<'a> Fetch<'a> {
         let is_decided = self.source.hides_aborted() || !header.attributes.is_transactional();
         let is_aborted = is_decided.then(|| self.buffer.is_aborted(&header));
         let is_light = is_light(&header);
+
         let mut _flight = None;
         if !is_light {
             let load = Load::Decode(header.base_offset.0);
@@ -204,11 +209,13 @@ impl<'a> Fetch<'a> {
                 return Ok(batch);
             }
         }
+
         let limit = selector.decompressed_bytes_max;
         let decode = move || DecodedBatch::new(header, &bytes, is_aborted, limit);
         let batch = Arc::new(selector.work(is_light, decode).await?);
         let records = u64::try_from(header.record_count).unwrap_or(0);
         selector.metrics.unpacked_records.inc_by(records);
+
         let range = offset.min(header.base_offset).0..header.next_offset().0;
         (selector.batches).insert(scope, range, batch.clone(), batch.size_bytes());
         charge_work(batch.size_bytes()).await;

@@ -137,6 +137,7 @@ impl Pattern<'_> {
                 rest = &rest[level.unwrap_or(rest.len())..];
                 parent = Some(&label[..label.len() - rest.len()]);
             }
+
             if let Some(after) = rest.strip_prefix(literal) {
                 rest = after;
             } else if is_cut && literal.starts_with(rest) {
@@ -151,6 +152,7 @@ impl Pattern<'_> {
                 return skip_children(parent, target);
             }
         }
+
         if self.is_prefix || rest.is_empty() {
             Step::Match
         } else {

@@ -136,6 +136,7 @@ impl Selector {
         };
         let now = env.now();
         let gauge = |name: &str| metrics.cache_bytes.with_label_values(&[name]);
+
         Self {
             runs: RangeCache::new(one_of(2), INDEX_IDLE_MAX, gauge("index"), now),
             directories: RangeCache::new(one_of(16), INDEX_IDLE_MAX, gauge("directories"), now),
@@ -228,6 +229,7 @@ impl Selector {
         if filters.filters().is_none() || !(view.offsets.start..end).contains(&read.from) {
             return source.read(read).await;
         }
+
         let mut fetch = Fetch::new(self, view, source, Read { end, ..read });
         let _in_flight = self.reads.clone();
         let mut may_build = true;
@@ -246,6 +248,7 @@ impl Selector {
                 }
                 Err(error) => Err(error),
             };
+
             let scan_end = match part {
                 Ok(Part::Planned(plan)) => match &plan.hits {
                     Some(hits) => match fetch.add(hits, plan.offsets.end).await {
@@ -259,6 +262,7 @@ impl Selector {
                 Ok(Part::Unindexed) => end,
                 Err(error) => return fetch.finish(Err(error)),
             };
+
             if fetch.has_records() {
                 break;
             }
@@ -270,6 +274,7 @@ impl Selector {
             let scanned = source.read(scan).await;
             return scanned.or_else(|error| fetch.finish(Err(error)));
         }
+
         fetch.finish(Ok(()))
     }
 
@@ -324,6 +329,7 @@ impl Selector {
                 return Ok(Part::Read(chunk));
             }
         }
+
         let run = self.build_run(view, source, read.from).await?;
         let Some(run) = run.filter(|run| run.coverage.offsets.contains(&read.from)) else {
             return Ok(Part::Unindexed);

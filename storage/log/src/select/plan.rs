@@ -128,6 +128,7 @@ impl Selector {
         let records = coverage.records_from(from);
         let hits_max = FEW_HITS.max(records / DENSE_PART);
         let first = coverage.posting(from);
+
         let mut search = Search::new(filters.patterns(), coverage, first, hits_max + 1);
         while let Some(target) = search.target()
             && search.found.len() <= hits_max
@@ -144,22 +145,26 @@ impl Selector {
                     None => search.advance(&Default::default(), None),
                 },
             }
+
             // Work is charged in units of some kilobytes.
             let charged = |steps: usize| steps / 256 * 256 * STEP_BYTES;
             charge_work(charged(search.steps) - charged(steps)).await;
         }
+
         let is_dense = search.found.len() > hits_max;
         let mut end = coverage.offsets.end;
         if is_dense && matches!(tables, Tables::Memory(_)) {
             let ahead = from.plus((end.0 - from.0) * SCAN_FACTOR);
             end = end.max(ahead.min(view.offsets.end));
         }
+
         let hits = (!is_dense && search.target().is_none()).then(|| {
             search.found.sort_unstable();
             search.found.dedup();
             let postings = search.found.iter();
             postings.map(|posting| coverage.offset(*posting)).collect()
         });
+
         let plan = Arc::new(Plan {
             filters: filters.clone(),
             offsets: from..end,
@@ -167,6 +172,7 @@ impl Selector {
             fingerprint: coverage.fingerprint,
             hits,
         });
+
         if search.found.len() > FEW_HITS || search.steps > STEPS_MIN {
             let bytes = filters.size_bytes() + plan.hits.as_deref().map_or(0, size_of_val);
             let scope = view.scope(filters.digest());

@@ -38,6 +38,7 @@ pub(super) fn read(files: &Files, segment: &Segment, offsets: &[Offset]) -> Opti
     let unchecked = files.get(segment, limit).ok()?.unchecked();
     let mut unchecked = BatchReader::new(&*unchecked, limit, SEEK_WINDOW_BYTES);
     let mut checked = BatchReader::new(&*file, limit, SEEK_WINDOW_BYTES);
+
     let mut find = |offset| -> io::Result<Option<FoundBatch>> {
         let located = segment.locate_offset(files, offset)?;
         if let Some(rule) = segment.rule.without_gaps()
@@ -54,6 +55,7 @@ pub(super) fn read(files: &Files, segment: &Segment, offsets: &[Offset]) -> Opti
         }
         walk(&mut checked, segment.rule, &located, offset)
     };
+
     let mut chunk = Chunk::empty(first);
     for offset in offsets {
         if *offset < chunk.next {
@@ -63,6 +65,7 @@ pub(super) fn read(files: &Files, segment: &Segment, offsets: &[Offset]) -> Opti
         let Some(found) = found.filter(|found| !found.header.attributes.is_transactional()) else {
             break;
         };
+
         chunk.next = found.header.next_offset();
         chunk.bytes += found.bytes.len();
         chunk.batches.push(found.bytes);
@@ -70,6 +73,7 @@ pub(super) fn read(files: &Files, segment: &Segment, offsets: &[Offset]) -> Opti
             break;
         }
     }
+
     (!chunk.batches.is_empty()).then_some(chunk)
 }
 

@@ -124,12 +124,14 @@ impl Selector {
         if let Some(run) = self.run_at(view, from) {
             return Ok(Some(run));
         }
+
         let Some(indexer) = self.labels().and_then(|all| all.indexer(view.partition())) else {
             return Ok(None);
         };
         let Some(scanner) = self.scan(view, source, from, indexer).await? else {
             return Ok(None);
         };
+
         let Scanner {
             builder, indexer, ..
         } = scanner;
@@ -162,6 +164,7 @@ impl Selector {
             end: gap.end,
         };
         let mut chunk = source.read(read).await?;
+
         // The run takes the whole first batch, which other readers would otherwise decode again.
         let first = headers(&chunk).find(|header| from < header.next_offset());
         let start = first.map_or(from, |header| header.base_offset.clamp(gap.start, from));
@@ -170,6 +173,7 @@ impl Selector {
             indexer,
             bytes_max,
         };
+
         loop {
             let bytes = chunk.bytes;
             let is_light = bytes <= LIGHT_BYTES && headers(&chunk).all(|header| is_light(&header));
@@ -177,12 +181,14 @@ impl Selector {
             scanner = self.work(is_light, move || scanner.add(&chunk)).await?;
             self.insert_scanned(view, scanner.builder.take_kept());
             charge_work(bytes).await;
+
             let may_be_long = extends && view.is_held() && self.is_busy();
             scanner.bytes_max = if may_be_long && scanner.builder.records() < LONG_SCAN_RECORDS {
                 bytes_max.max(self.runs.bytes_max() / LONG_SCAN_PART)
             } else {
                 bytes_max
             };
+
             let has_advanced = scanner.builder.next() > read.from;
             read.from = scanner.builder.next();
             if !has_advanced || scanner.is_done() {
@@ -195,6 +201,7 @@ impl Selector {
             };
             chunk = more;
         }
+
         Ok((scanner.builder.next() > start).then_some(scanner))
     }
 
@@ -244,6 +251,7 @@ impl Selector {
                     None => break,
                 },
             };
+
             replaced_ends.push(earlier.coverage.offsets.end);
             let offsets = earlier.coverage.offsets.start..later.coverage.offsets.end;
             let fingerprint = indexer.fingerprint(offsets);
@@ -251,6 +259,7 @@ impl Selector {
             let merge = move || earlier.merge(&later, fingerprint);
             run = Arc::new(self.work(is_light, merge).await?);
         }
+
         for end in replaced_ends {
             self.runs.remove(scope, end.0);
         }

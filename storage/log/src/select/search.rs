@@ -51,6 +51,7 @@ impl<'a, P: Iterator<Item = Pattern<'a>>> Search<'a, P> {
         let Some(pattern) = self.pattern else {
             return;
         };
+
         let pause = self.steps + TURN_STEPS;
         let mut row = table.seek(&self.target);
         self.steps += 1;
@@ -72,6 +73,7 @@ impl<'a, P: Iterator<Item = Pattern<'a>>> Search<'a, P> {
                 Step::Done => return self.next_pattern(),
             }
         }
+
         match following {
             Some(first) if !pattern.is_literal() => self.raise_target(first),
             Some(_) | None => self.next_pattern(),

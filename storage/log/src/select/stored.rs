@@ -29,6 +29,7 @@ impl Selector {
         if let Some(directory) = self.directories.get(scope, 0) {
             return Ok(directory);
         }
+
         let prefix = view.read_dictionary(0..PREFIX_BYTES as u64).await?;
         let mut directory = None;
         if let Some(bytes) = prefix.and_then(|prefix| Directory::head_bytes(&prefix))
@@ -42,6 +43,7 @@ impl Selector {
         let Some(directory) = directory.map(Arc::new) else {
             return Ok(self.reject(view, scope, "corrupt directory"));
         };
+
         (self.directories).insert(scope, 0..1, directory.clone(), directory.size_bytes());
         Ok(directory)
     }
@@ -82,6 +84,7 @@ impl Selector {
         if let Some(table) = self.cached_block(scope, block) {
             return Ok(Some(table));
         }
+
         let mut table = None;
         if let Some(bytes) = view.read_dictionary(block.range.clone()).await? {
             let block = block.clone();
@@ -92,6 +95,7 @@ impl Selector {
             self.reject(view, scope, "corrupt block");
             return Ok(None);
         };
+
         let range = block.range.start as i64..block.range.end as i64;
         (self.blocks).insert(scope, range, table.clone(), table.size_bytes());
         Ok(Some(table))

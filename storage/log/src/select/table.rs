@@ -180,6 +180,7 @@ impl Table {
             self.labels.len() + later.labels.len(),
             self.postings.len() + later.postings.len(),
         );
+
         let mut left = 0;
         let mut right = 0;
         loop {
@@ -192,6 +193,7 @@ impl Table {
                 (None, Some(other)) => (other, Ordering::Greater),
                 (None, None) => break,
             };
+
             if order.is_le() {
                 merged.postings.extend_from_slice(self.postings(left));
                 left += 1;
@@ -204,6 +206,7 @@ impl Table {
             }
             merged.push(label, []);
         }
+
         merged.shrink_to_fit();
         merged
     }

@@ -159,12 +159,14 @@ impl ShardCore {
         let lease = CacheLease::new(env.memory(), CacheKind::Tail, options.tail_cache_bytes);
         let share = TailShare::new(lease, options.shards, tail_pool);
         let cache = Arc::new(Mutex::new(ShardCache::new(share)));
+
         let kept_bytes_max = (env.memory().bytes_max() / KEPT_PART / options.shards)
             .clamp(ENTRY_PAYLOAD_BYTES_MAX, KEPT_BYTES_MAX);
         let points = RecoveryPoints::new(&options);
         let linger = Linger::new(options.journal_linger);
         let now = env.now();
         let wall_ms = env.wall_ms();
+
         Self {
             env,
             options,
@@ -288,6 +290,7 @@ impl Shard {
                     (at, sleep)
                 });
             }
+
             let turn = tokio::select! {
                 biased;
                 over = self.rounds.next(&mut self.core.journal) => ShardWakeup::Completion(over),
@@ -297,6 +300,7 @@ impl Shard {
                 () = self.hw_updates.wait() => ShardWakeup::HighWatermarkUpdates,
                 () = poll_timer(&mut timer) => ShardWakeup::Timer,
             };
+
             self.core.refresh_time();
             match turn {
                 ShardWakeup::Completion(over) => self.over(over),
@@ -306,6 +310,7 @@ impl Shard {
                 ShardWakeup::Messages(_) | ShardWakeup::HighWatermarkUpdates => {}
                 ShardWakeup::Timer => timer = None,
             }
+
             if !messages.is_empty() {
                 self.follow_load(&messages);
                 let others = messages.iter().filter(|message| !message.is_replica());
@@ -323,12 +328,14 @@ impl Shard {
                     }
                 }
             }
+
             self.high_watermarks();
             self.timers();
             self.next_point();
             self.start_rounds();
             self.core.acks.deliver();
         }
+
         if let Some(reply) = self.closing.take() {
             let result = self.shut_down().await;
             let _ = reply.send(result);
@@ -380,6 +387,7 @@ impl Shard {
                 }
             }
         }
+
         let mut written = 0;
         let mut touched = std::mem::take(&mut self.touched);
         for slot in touched.drain(..) {
@@ -415,12 +423,14 @@ impl Shard {
             let _ = reply.send(());
             return;
         }
+
         let slot = shared.slot();
         let core = &mut self.core;
         // Dropping the command tells the caller that the partition is gone.
         let Some(writer) = find(&mut self.writers, slot, &shared) else {
             return;
         };
+
         // Earlier appends are written before the command runs.
         writer.commit(core);
         match control {
@@ -563,8 +573,10 @@ impl Shard {
         if !self.sync_all().await {
             return Err(LogError::NotClean);
         }
+
         let path = paths::ring(&self.core.options.dir, self.core.health.shard);
         self.close_journal().await.map_err(LogError::io(path))?;
+
         self.core.points.settle().await;
         let mut drafts = Vec::new();
         let mut bytes = 0;
@@ -581,6 +593,7 @@ impl Shard {
             }
         }
         self.core.save_points(drafts).await;
+
         if clean {
             Ok(())
         } else {

@@ -125,6 +125,7 @@ fn sync(file: &dyn File) -> io::Result<()> {
 /// Starts a round, which runs whether or not the returned future is polled.
 pub(crate) fn start(env: &Env, health: &Arc<Health>, jobs: Vec<SyncJob>) -> Round {
     health.activity.syncs.begin(jobs.len());
+
     let per_thread = jobs.len().div_ceil(SYNC_CONCURRENCY).max(1);
     let mut receivers = Vec::with_capacity(SYNC_CONCURRENCY);
     let mut jobs = jobs.into_iter().peekable();
@@ -152,6 +153,7 @@ pub(crate) fn start(env: &Env, health: &Arc<Health>, jobs: Vec<SyncJob>) -> Roun
         );
         receivers.push(receiver);
     }
+
     Box::pin(async move {
         let mut all = Vec::new();
         for receiver in receivers {

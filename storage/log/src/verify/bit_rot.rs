@@ -50,12 +50,14 @@ pub(super) fn find<'a>(
     if let Some(parity) = parity {
         return by_parity(file, contents, parity);
     }
+
     let bytes = contents.header.bytes;
     let chunks = contents.digest.chunks().unwrap_or_default();
     for (number, digest) in chunks.into_iter().enumerate() {
         if chunk_is(file, bytes, number, digest)? {
             continue;
         }
+
         let Range { start, end } = chunk_range(number as u64, bytes);
         let mut chunk = read_range(file, start, end)?.to_vec();
         let batches = batches_in(file, contents, start..end)?;
@@ -70,6 +72,7 @@ pub(super) fn find<'a>(
             .iter()
             .flat_map(uncovered)
             .flat_map(|at| (0..8).map(move |bit| (at, bit)));
+
         for ((batch, at), bit) in bits.take(TRIES_MAX) {
             let place = at
                 .checked_sub(start)
@@ -107,6 +110,7 @@ fn by_parity<'a>(
     let Outcome::One(block) = restore(file, contents.header.bytes, &chunks, parity)? else {
         return Ok(None);
     };
+
     let end = block.position + block.bytes.len() as u64;
     let corrupted = read_range(file, block.position, end)?;
     let restored = Restored {
@@ -114,6 +118,7 @@ fn by_parity<'a>(
         at: block.position,
         bytes: block.bytes,
     };
+
     let changed = (block.position..).zip(corrupted.iter().zip(&restored.bytes));
     let mut changed = changed.filter(|(_, (is, was))| is != was);
     let Some((first, _)) = changed.next() else {
@@ -123,11 +128,13 @@ fn by_parity<'a>(
     let Some(batch) = batches.last().copied() else {
         return Ok(None);
     };
+
     // Corruption in the checksummed bytes is reported by the checksum.
     let is_uncovered = |at: u64| UNCOVERED.iter().any(|range| range.contains(&(at - batch)));
     if !is_uncovered(first) || !changed.all(|(at, _)| is_uncovered(at)) {
         return Ok(None);
     }
+
     let header = read_range(&restored, batch, batch + BATCH_HEADER_BYTES as u64)?;
     let header = BatchHeader::parse(&header);
     Ok(header.ok().map(|header| (batch, header, restored)))

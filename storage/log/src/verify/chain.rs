@@ -114,6 +114,7 @@ impl Checker<'_> {
                 let problem = Problem::Overlap { other: before.id };
                 self.found(Finding::new(&path, problem).of(base, end));
             }
+
             let mut next = links.iter().skip(number + 1).map(|next| next.files);
             let next = next.find(|next| next.base > base);
             // An unreadable segment is already reported, and may reach up to the next segment.
@@ -121,6 +122,7 @@ impl Checker<'_> {
             let own = (link.files, own_end.unwrap_or(base));
             let (before, end) = furthest.filter(|(_, end)| *end > own.1).unwrap_or(own);
             furthest = Some((before, end));
+
             // Among segments with the same base, the check runs on the last one.
             let follower = links.get(number + 1).filter(|next| next.files.base > base);
             let hole = follower
@@ -135,6 +137,7 @@ impl Checker<'_> {
                 self.torn_tail(&path, link);
                 continue;
             };
+
             match &link.torn {
                 Some(torn) if before == link.files => {
                     let problem = Problem::Batch {
@@ -177,6 +180,7 @@ impl Checker<'_> {
             let from = self.bases.get(&point.segment).unwrap_or(&point.offset);
             point.position > 0 && looks.lack(point.segment, *from)
         });
+
         let mut is_named = false;
         for files in looks.before.iter().filter(|f| !f.log) {
             let is_missing = missing.is_some_and(|point| point.segment == files.id);
@@ -192,6 +196,7 @@ impl Checker<'_> {
                 self.found(Finding::new(path, problem));
             }
         }
+
         if let Some(point) = missing.filter(|_| !is_named) {
             self.missing
                 .push((partition.id, partition.path.clone(), point));

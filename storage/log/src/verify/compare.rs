@@ -51,6 +51,7 @@ impl<'a> Compare<'a> {
                 agrees = offset == header.base_offset && entry.max_before >= self.times.1;
             }
         }
+
         self.times.0 = self.times.0.min(header.base_timestamp.0);
         self.times.1 = self.times.1.max(header.max_timestamp.0);
         if header.has_producer()
@@ -59,6 +60,7 @@ impl<'a> Compare<'a> {
         {
             *newest = header.last_offset();
         }
+
         agrees
     }
 }

@@ -171,6 +171,7 @@ impl File for Overlay {
         let Some(buffer) = buffer.get_mut(..wanted) else {
             return Ok(0);
         };
+
         let mut filled = 0;
         while filled < buffer.len() {
             let rest = buffer.get_mut(filled..).unwrap_or_default();
@@ -179,6 +180,7 @@ impl File for Overlay {
                 count => filled += count,
             }
         }
+
         // Later pieces win where pieces overlap.
         for piece in &self.pieces {
             let start = piece.entry.position;
@@ -192,6 +194,7 @@ impl File for Overlay {
                 }
             }
         }
+
         Ok(buffer.len())
     }
 

@@ -124,6 +124,7 @@ pub(super) fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Listing> {
         if entry.name == paths::PRODUCER_STATE {
             continue;
         }
+
         let known = [paths::LOG, paths::INDEX, paths::SNAPSHOT, RETIRED];
         let said = match paths::parse_segment(&entry.name) {
             Ok(said) if (0..=BASE_MAX).contains(&said.0.0) && known.contains(&said.2) => Ok(said),
@@ -137,6 +138,7 @@ pub(super) fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Listing> {
                 continue;
             }
         };
+
         let files = segments.entry((base, id)).or_insert(SegmentFiles {
             id,
             base,
@@ -155,6 +157,7 @@ pub(super) fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Listing> {
             }
         }
     }
+
     listing.segments = segments.into_values().collect();
     Ok(listing)
 }

@@ -115,6 +115,7 @@ impl<'a> Checker<'a> {
             };
             self.found(Finding::new(paths::format(dir), Problem::Format { reason }));
         }
+
         // Read the checkpoint before the segments, so that the segments must hold at least the
         // recorded data, however much is appended meanwhile.
         let CheckpointContents {
@@ -122,6 +123,7 @@ impl<'a> Checker<'a> {
         } = self.checkpoint(&paths::checkpoint(dir));
         self.rings_in_use(dir, &rings);
         self.journal(dir, &mut points);
+
         let partitions = layout::partitions(self.fs, dir, |other| self.found(other))
             .map_err(LogError::io(paths::partitions(dir)))?;
         for partition in partitions {
@@ -138,6 +140,7 @@ impl<'a> Checker<'a> {
         if self.missing.is_empty() {
             return;
         }
+
         let mut ignore = |_: &Finding| {};
         let mut again = Checker::new(self.fs, &mut ignore);
         // A failed checkpoint write, as on a full disk, does not keep the node from deleting.
@@ -148,6 +151,7 @@ impl<'a> Checker<'a> {
             Err(_) => Some(again.checkpoint(&file)),
         };
         let is_known = saved.is_some();
+
         let CheckpointContents {
             mut points,
             maybe_left,
@@ -155,6 +159,7 @@ impl<'a> Checker<'a> {
         } = saved.unwrap_or_default();
         points.extend(maybe_left);
         again.journal(dir, &mut points);
+
         for (id, path, point) in std::mem::take(&mut self.missing) {
             let segment = point.segment;
             let end = point.offset;
@@ -187,9 +192,11 @@ impl<'a> Checker<'a> {
                 return;
             }
         };
+
         self.summary.partitions += 1;
         let Listing { segments, others } = listing;
         others.into_iter().for_each(|other| self.found(other));
+
         let last = segments.iter().rev().find(|files| files.log).copied();
         let mut links = Vec::with_capacity(segments.len());
         for files in &segments {
@@ -209,6 +216,7 @@ impl<'a> Checker<'a> {
                 }
                 continue;
             }
+
             let point = synced.filter(|point| point.segment == files.id);
             if let Some(checked) = self.segment(partition, files, point) {
                 if !checked.is_sealed && last != Some(*files) {
@@ -221,6 +229,7 @@ impl<'a> Checker<'a> {
             }
             links.push(link);
         }
+
         self.chain(partition, segments, links, synced);
     }
 

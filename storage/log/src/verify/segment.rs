@@ -84,6 +84,7 @@ impl Checker<'_> {
             }
         };
         self.summary.segments += 1;
+
         let index_path = path.with_extension(paths::INDEX);
         // A segment that is sealed during the check gets an index file before the next segment
         // exists.
@@ -118,6 +119,7 @@ impl Checker<'_> {
                 Err(error) => Err(error),
             }
         };
+
         match checked {
             Ok(checked) => Some(checked),
             Err(error) => {
@@ -151,6 +153,7 @@ impl Checker<'_> {
         if contents.header.labelled != Labelled::Yes {
             return;
         }
+
         let read = self
             .fs
             .open(path, OpenMode::Read)
@@ -216,6 +219,7 @@ impl Checker<'_> {
             let bytes = len - header.bytes;
             self.found(Finding::new(path, Problem::Beyond { bytes }).at(header.bytes));
         }
+
         let limit = len.min(header.bytes);
         let parity = self.parity(&path.with_extension(paths::INDEX));
         let corrupted = match header.compacted_from {
@@ -227,6 +231,7 @@ impl Checker<'_> {
             let finding = Finding::new(path, Problem::Batch { reason }).at(*position);
             self.found(finding.of(batch.base_offset, batch.next_offset()));
         }
+
         // The remaining checks use the restored bytes.
         let file = corrupted.as_ref().map_or(file, |(_, _, restored)| restored);
         let expected = Expected {
@@ -273,6 +278,7 @@ impl Checker<'_> {
                 Step::End => break,
             }
         }
+
         if limit == header.bytes {
             if damaged.is_empty() {
                 // Compaction may have emptied the end.
@@ -283,6 +289,7 @@ impl Checker<'_> {
                 let index_path = path.with_extension(paths::INDEX);
                 self.compare_totals(&index_path, contents, &compare);
             }
+
             let found = self.digest(path, file, contents, &damaged)?;
             if found.is_some() && parity.is_some() && found != parity {
                 let reason = "the parity does not match the batches".to_owned();
@@ -290,6 +297,7 @@ impl Checker<'_> {
                 self.found(Finding::new(index_path, Problem::IndexFile { reason }));
             }
         }
+
         Ok(Checked {
             end: header.end,
             is_sealed: true,
@@ -309,6 +317,7 @@ impl Checker<'_> {
         if compare.entries.len() != compare.next_entry {
             self.found(Finding::new(index_path, Problem::IndexEntry));
         }
+
         let said = (header.min_timestamp, header.max_timestamp);
         if said != compare.times {
             let problem = Problem::IndexTimes {
@@ -317,9 +326,11 @@ impl Checker<'_> {
             };
             self.found(Finding::new(index_path, problem));
         }
+
         if let Some(reason) = compare.transactions.mismatch(contents) {
             self.found(Finding::new(index_path, Problem::IndexFile { reason }));
         }
+
         let mut producers: Vec<_> = compare.producers.iter().collect();
         producers.sort_unstable_by_key(|(id, _)| **id);
         for (id, (found, expected)) in producers {
@@ -366,6 +377,7 @@ impl Checker<'_> {
                 parity.add(&chunk);
                 continue;
             }
+
             is_whole = false;
             // A batch may begin before the chunk and be corrupt inside the chunk.
             let told = damaged.iter().any(|position| {
@@ -377,6 +389,7 @@ impl Checker<'_> {
                 self.found(Finding::new(path, Problem::Digest { bytes }).at(start));
             }
         }
+
         Ok(is_whole.then(|| parity.into_bytes()))
     }
 
@@ -397,6 +410,7 @@ impl Checker<'_> {
             };
             self.found(Finding::new(path, problem).at(limit));
         }
+
         let expected = Expected {
             base: files.base,
             rule: None,
@@ -410,6 +424,7 @@ impl Checker<'_> {
             is_compacted: false,
             torn,
         };
+
         loop {
             match walk.step()? {
                 Step::Batch { header, .. } => self.good(&header),
@@ -427,6 +442,7 @@ impl Checker<'_> {
                         };
                         return Ok(ends(base, Some(torn)));
                     }
+
                     let problem = Problem::Batch {
                         reason: reason.to_string(),
                     };
@@ -447,6 +463,7 @@ impl Checker<'_> {
         let Some(contents) = self.index(path, files) else {
             return;
         };
+
         let header = &contents.header;
         let len = file.len().unwrap_or_default();
         if len < header.bytes {
@@ -457,6 +474,7 @@ impl Checker<'_> {
             let log = path.with_extension(paths::LOG);
             self.found(Finding::new(log, problem).at(len));
         }
+
         let mut compare = Compare::new(&contents);
         let expected = Expected {
             base: header.base,
@@ -465,6 +483,7 @@ impl Checker<'_> {
             entries: contents.index.entries(),
         };
         let mut walk = Walk::new(file, expected);
+
         // The walk of the whole segment counts the batches and reports corrupt batches.
         loop {
             match walk.step() {
@@ -527,6 +546,7 @@ pub(crate) fn damaged_batches(
     };
     let (position, base) = contents.index.by_position(bytes.start);
     let mut walk = Walk::from(file, expected, position, base);
+
     let mut damaged: Option<(Offset, Offset)> = None;
     while walk.place().0 < bytes.end {
         match walk.step().ok()? {
@@ -543,6 +563,7 @@ pub(crate) fn damaged_batches(
             Step::End => break,
         }
     }
+
     damaged
 }
 

@@ -56,12 +56,14 @@ impl Transactions {
                 ));
             }
         }
+
         if let Some(extra) = listed.next() {
             let offset = extra.last_offset;
             return Some(format!(
                 "no batches match the transaction aborted at offset {offset}"
             ));
         }
+
         let state = &contents.dedupe.transactions;
         let id = self
             .open

@@ -83,6 +83,7 @@ impl<'a> Walk<'a> {
         if self.position >= self.expected.limit {
             return Ok(Step::End);
         }
+
         let position = self.position;
         let header = self.reader.header(position)?;
         let checked = match header {
@@ -95,6 +96,7 @@ impl<'a> Walk<'a> {
             },
             Err(bad) => Err((None, bad)),
         };
+
         match checked {
             Ok(header) => {
                 let rule = BatchRule::new(header.leader_epoch, None);

@@ -47,6 +47,7 @@ impl Log {
         let Some(labels) = self.selector().labels() else {
             return 0;
         };
+
         let allows_seekable = labels.allows_seekable();
         let mut due = Vec::new();
         let mut unindexed = 0;
@@ -61,8 +62,10 @@ impl Log {
                 due.extend(segments.into_iter().map(of_partition));
             }
         }
+
         let gauge = &self.tools().metrics.labels.unindexed_segments;
         gauge.set(unindexed as i64);
+
         let mut made = 0;
         for (partition, segment) in due {
             if !self.is_open() {
@@ -76,6 +79,7 @@ impl Log {
                 gauge.set((gauge.get() - i64::from(allows_seekable)).max(0));
             }
         }
+
         made
     }
 
@@ -123,6 +127,7 @@ async fn make(
     let Some(format) = Format::of(labels, partition.id()) else {
         return false;
     };
+
     let is_seekable = matches!(format, Format::Seekable(_));
     let mut labelling = Labelling::new(tools, segment.clone(), format);
     // An export may build the dictionary meanwhile.
@@ -139,6 +144,7 @@ async fn make(
             Some(Err(error)) => return failed(&error, &segment),
             None => return false,
         };
+
         if let Some(rate) = bytes_per_second {
             tools
                 .env
@@ -187,12 +193,14 @@ async fn store(
             io::Result::Ok(())
         })
     };
+
     let mut written = write().await;
     // A corrupt dictionary also fails the checksum of the whole index file.
     if matches!(&written, Some(Err(error)) if is_unusable(error)) && !segment.is_dropped() {
         partition.rebuild_index(segment).await;
         written = write().await;
     }
+
     match written {
         Some(Ok(())) => section.is_some(),
         Some(Err(error)) if is_unusable(&error) && !segment.is_dropped() => give_up(segment),

@@ -125,6 +125,7 @@ impl Labelling {
                 (file, WINDOW_BYTES)
             }
         };
+
         let mut reader = BatchReader::new(&*file, limit, window_bytes);
         let until = limit.min(self.position.saturating_add(SLICE_BYTES));
         let mut decoded_bytes = 0;
@@ -132,6 +133,7 @@ impl Labelling {
             if segment.is_dropped() {
                 return Err(io::ErrorKind::NotFound.into());
             }
+
             let header = reader.header(self.position)?.ok();
             let is_in_order = |header: &BatchHeader| segment.rule.check(header, self.next).is_ok();
             let Some(header) = header.filter(is_in_order) else {
@@ -140,6 +142,7 @@ impl Labelling {
             let Ok(batch) = reader.batch(self.position, &header)? else {
                 return Ok(Progress::Corrupt);
             };
+
             let limit = self.tools.options.decompressed_bytes_max;
             let has_room = match &mut self.output {
                 Output::First(labeller, builder) => {
@@ -150,14 +153,17 @@ impl Labelling {
                     !runs.writer.is_full()
                 }
             };
+
             let records = u64::try_from(header.record_count).unwrap_or(0);
             self.tools.metrics.labels.dictionary_records.inc_by(records);
             if !has_room {
                 return Ok(self.output.finish(false));
             }
+
             self.position += header.size_bytes() as u64;
             self.next = header.next_offset();
         }
+
         Ok(if self.position < limit {
             Progress::More(self)
         } else {

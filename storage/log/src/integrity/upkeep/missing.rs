@@ -48,6 +48,7 @@ impl Log {
         if !tools.damages.note(id, segment, DamageKind::Missing) {
             return false;
         }
+
         let end = segment.end().unwrap_or(partition.ends().log_end);
         tracing::error!(
             partition = %segment.partition, path = %segment.path.display(), base = segment.base.0,

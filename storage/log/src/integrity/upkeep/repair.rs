@@ -143,6 +143,7 @@ pub(crate) async fn repair_segment(
     if !shared.keeps_parity() || segment.end().is_none() {
         return false;
     }
+
     let _turn = shared.repair_lock.lock().await;
     if shared.repairs() != repairs {
         return true;
@@ -150,6 +151,7 @@ pub(crate) async fn repair_segment(
     if segment.redundancy() == Redundancy::Unrepairable || repairs >= REPAIRS_MAX {
         return false;
     }
+
     let fs = tools.env.fs.clone();
     let of = segment.clone();
     match blocking(tools, move || repair_file(&*fs, &of)).await {
@@ -213,11 +215,13 @@ fn repair_file(fs: &dyn Fs, segment: &Segment) -> io::Result<RepairOutcome> {
     else {
         return Ok(RepairOutcome::NoParity);
     };
+
     let restored = match restore(&*file, bytes, &chunks, &parity)? {
         Outcome::One(restored) => restored,
         Outcome::Whole => return Ok(RepairOutcome::Needless),
         Outcome::TooMuch => return Ok(RepairOutcome::Impossible),
     };
+
     file.write_all_vectored_at(&[IoSlice::new(&restored.bytes)], restored.position)?;
     file.sync_data()?;
     tracing::warn!(
@@ -238,12 +242,14 @@ impl SealedFile {
         let Ok(contents) = index_file::decode(&index, 1, i64::MAX) else {
             return Ok(None);
         };
+
         let header = &contents.header;
         let is_ours = header.segment == segment.id && header.bytes == segment.state.read().bytes;
         let chunks = contents.digest.chunks().filter(|_| is_ours);
         let (Some(chunks), Ok(parity)) = (chunks, index_file::parity(&index)) else {
             return Ok(None);
         };
+
         let file = match mode {
             // The block to restore may lie in an unreadable sector.
             OpenMode::ReadWrite => bad_sectors::open(fs, &segment.partition, &segment.path, mode)?,

@@ -152,6 +152,7 @@ impl Log {
         if !self.is_open() {
             return 0;
         }
+
         let mut damaged = self.find_missing_files().await;
         let mut unsaved = 0;
         let mut partitions = self.partitions();
@@ -166,6 +167,7 @@ impl Log {
                     .cloned()
                     .collect()
             };
+
             for segment in sealed {
                 if state.is_behind(id, segment.base) {
                     continue;
@@ -174,6 +176,7 @@ impl Log {
                     return damaged;
                 };
                 damaged += found;
+
                 state.place.lock().after = Some((id, segment.base));
                 unsaved += segment.state.read().bytes;
                 if unsaved > SAVE_BYTES {
@@ -182,6 +185,7 @@ impl Log {
                 }
             }
         }
+
         *state.place.lock() = ScrubProgress {
             passed_wall_ms: tools.env.wall_ms(),
             after: None,
@@ -204,6 +208,7 @@ impl Log {
         let tools = self.tools();
         let shared = partition.shared();
         let id = shared.id;
+
         let open = || {
             let fs = tools.env.fs.clone();
             let segment = segment.clone();
@@ -215,6 +220,7 @@ impl Log {
         if opened.is_err() && partition.rebuild_index(segment).await {
             opened = open().await?;
         }
+
         let mut check = match opened {
             Ok(check) => check,
             Err(error) => {
@@ -227,6 +233,7 @@ impl Log {
                 return Some(0);
             }
         };
+
         let mut damaged = 0;
         let mut is_whole = true;
         for number in 0..check.chunks.len() {
@@ -237,6 +244,7 @@ impl Log {
                 is_whole = false;
                 break;
             }
+
             let repairs = shared.repairs();
             let (checked, is_good) = tools
                 .env
@@ -246,6 +254,7 @@ impl Log {
                 })
                 .await?;
             check = checked;
+
             match is_good {
                 Ok(true) => {}
                 _ if repair_segment(tools, shared, segment, repairs).await => {}
@@ -262,6 +271,7 @@ impl Log {
                     tools.metrics.scrub_unreadable.inc();
                 }
             }
+
             let bytes = check.chunk_bytes(number);
             tools.metrics.scrub_bytes.inc_by(bytes);
             let rate = tools.options.scrub_bytes_per_second;
@@ -269,6 +279,7 @@ impl Log {
                 tools.env.sleep(pause(bytes, rate)).await;
             }
         }
+
         if damaged == 0 && is_whole {
             tools.damages.clear(id, segment);
         }
@@ -290,12 +301,14 @@ impl Log {
                 (check, found)
             })
             .await?;
+
         let segment = &check.segment;
         // The file of a segment that has left the chain is kept for a while.
         let is_in_chain = |partition: Partition| partition.shared().has_segment(segment.id);
         if segment.is_dropped() || !self.partition(id).is_some_and(is_in_chain) {
             return Some(check);
         }
+
         let position = number as u64 * CHUNK_BYTES;
         let (base, end) = found.unwrap_or((check.contents.header.base, check.contents.header.end));
         tracing::error!(
@@ -303,6 +316,7 @@ impl Log {
             end = end.0,
             "sealed segment is corrupt"
         );
+
         tools.metrics.scrub_damaged.inc();
         tools.damages.note(id, segment, DamageKind::Damaged);
         self.send_event(LogEvent::SegmentDamaged {

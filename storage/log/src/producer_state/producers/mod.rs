@@ -295,6 +295,7 @@ impl Producers {
         if header.base_sequence == Sequence::NONE {
             return Ok(Verdict::New);
         }
+
         let expected = if header.producer_epoch > producer.epoch {
             Sequence(0)
         } else {
@@ -314,6 +315,7 @@ impl Producers {
                 None => return Ok(Verdict::New),
             }
         };
+
         if header.base_sequence == expected {
             return Ok(Verdict::New);
         }
@@ -331,6 +333,7 @@ impl Producers {
         if previous.is_none() {
             self.make_room(now_ms);
         }
+
         let mut producer = match previous {
             Some(known)
                 if known.epoch == header.producer_epoch && !self.is_expired(&known, now_ms) =>
@@ -344,6 +347,7 @@ impl Producers {
         producer.in_transaction = is_transactional_data(header)
             || previous.is_some_and(|previous| previous.in_transaction);
         producer.last_marker = previous.and_then(|previous| previous.last_marker);
+
         if header.base_sequence != Sequence::NONE {
             producer.push(BatchMark {
                 first: header.base_sequence,
@@ -353,6 +357,7 @@ impl Producers {
                 timestamp: header.max_timestamp,
             });
         }
+
         match self.map.get_mut(&header.producer_id) {
             Some(known) => **known = producer,
             None => drop(self.map.insert(header.producer_id, Box::new(producer))),
@@ -421,6 +426,7 @@ impl Producers {
             let id = ProducerId(fields.i64()?);
             let mut producer = Producer::new(ProducerEpoch(fields.i16()?));
             producer.last_seen_ms = fields.i64()?;
+
             let marks = fields.u8()?;
             if usize::from(marks) > MARKS_MAX {
                 return None;
@@ -434,11 +440,13 @@ impl Producers {
                     timestamp: TimestampMs(fields.i64()?),
                 });
             }
+
             producers.map.insert(id, Box::new(producer));
             if producers.map.len() > PRODUCERS_MAX {
                 return None;
             }
         }
+
         producers.sweep_at = (producers.map.len() * 2).clamp(SWEEP_AT_MIN, PRODUCERS_MAX);
         Some(producers)
     }

@@ -145,6 +145,7 @@ pub(crate) fn decode(file: &[u8]) -> Option<CheckpointContents> {
     if fields.take()? != MAGIC {
         return None;
     }
+
     let entry_bytes = match fields.u32()? {
         VERSION => fields.0.len().checked_sub(4)?,
         VERSION_WITH_UPDATES => (fields.u32()? as usize).checked_mul(ENTRY_BYTES)?,
@@ -156,6 +157,7 @@ pub(crate) fn decode(file: &[u8]) -> Option<CheckpointContents> {
     if crc32c::crc32c(file.get(..checked_bytes)?) != crc {
         return None;
     }
+
     let mut saved = CheckpointContents::default();
     let mut entries = Fields(entries);
     while !entries.0.is_empty() {
@@ -166,6 +168,7 @@ pub(crate) fn decode(file: &[u8]) -> Option<CheckpointContents> {
             saved.maybe_left.insert(id, first);
         }
     }
+
     let start = (checked_bytes + 4).next_multiple_of(BLOCK_BYTES);
     apply_updates(&mut saved, file, start, crc)?;
     Some(saved)

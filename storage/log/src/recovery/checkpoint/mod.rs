@@ -351,6 +351,7 @@ impl Checkpoint {
         }
         current.due = None;
         drop(current);
+
         let this = self.clone();
         self.env.tasks.blocking(
             "log-checkpoint",
@@ -415,6 +416,7 @@ impl Checkpoint {
     fn replace_file(&self, fs: &dyn Fs, file: &mut CheckpointFile) -> io::Result<()> {
         file.tail = None;
         let left = self.left.load(Ordering::Acquire);
+
         let mut current = self.current.lock();
         current.changed.clear();
         let (bytes, tail) = if self.allows_updates.load(Ordering::Acquire) && !file.is_closed {
@@ -424,6 +426,7 @@ impl Checkpoint {
             (encode(&current.contents), None)
         };
         drop(current);
+
         let spare = self.path.with_added_extension(paths::SPARE);
         if let Err(error) = fs.write_atomic(&self.path, &bytes) {
             if self.left_written.load(Ordering::Acquire) < left {
@@ -432,6 +435,7 @@ impl Checkpoint {
             }
             return Err(error);
         }
+
         file.tail = tail;
         self.left_written.store(left, Ordering::Release);
         if matches!(fs.exists(&spare), Ok(false)) {

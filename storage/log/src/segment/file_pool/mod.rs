@@ -174,6 +174,7 @@ impl Pool {
             let next = next.take(CANDIDATES_MAX);
             next.filter_map(|(_, file)| file.upgrade()).collect()
         };
+
         let mut cheapest: Option<(CloseCost, &Arc<Pooled>)> = None;
         for file in &candidates {
             let Some(cost) = file.close_cost() else {
@@ -189,6 +190,7 @@ impl Pool {
         let Some((_, file)) = cheapest else {
             return false;
         };
+
         self.hand.store(file.key + 1, Ordering::Relaxed);
         if !file.is_closing.swap(true, Ordering::AcqRel) {
             file.close();
@@ -219,6 +221,7 @@ impl ShardPool {
         let pool = &self.pool;
         let (file, place) = pool.open_file(path, mode)?;
         let len = file.len()?;
+
         let key = pool.next_key.fetch_add(1, Ordering::Relaxed);
         let pooled = Arc::new_cyclic(|this| Pooled {
             owner: self.clone(),
@@ -237,6 +240,7 @@ impl ShardPool {
             }),
             syncing: Mutex::new(()),
         });
+
         pool.files.lock().insert(key, Arc::downgrade(&pooled));
         Ok(pooled)
     }
@@ -306,6 +310,7 @@ impl Pooled {
                 Some(file) => (file, state.changes),
             }
         };
+
         let result = sync(&*file);
         let mut state = self.state.lock();
         match &result {

@@ -112,10 +112,12 @@ impl LabelsBuilder {
         if self.labels.is_empty() {
             return None;
         }
+
         let mut out = Vec::new();
         out.extend_from_slice(&self.batches.to_le_bytes());
         out.extend_from_slice(&(self.labels.len() as u32).to_le_bytes());
         self.unlabelled.encode(&mut out);
+
         let mut sorted: Vec<_> = self.labels.into_iter().collect();
         sorted.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         let mut previous: &[u8] = &[];
@@ -129,6 +131,7 @@ impl LabelsBuilder {
             postings.encode(&mut out);
             previous = label;
         }
+
         let crc = crc32c::crc32c(&out);
         out.extend_from_slice(&crc.to_le_bytes());
         Some(out)

@@ -179,6 +179,7 @@ pub(crate) fn encode(
     let mut out = Vec::with_capacity(HEADER_PREFIX_BYTES + index.entries().len() * 16 + 1024);
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&VERSION.to_le_bytes());
+
     section(&mut out, TAG_HEADER, |out| encode_header(out, header));
     section(&mut out, TAG_OFFSETS, |out| {
         for entry in index.entries() {
@@ -196,6 +197,7 @@ pub(crate) fn encode(
             out.extend_from_slice(&chunk.to_le_bytes());
         }
     });
+
     section(&mut out, TAG_PRODUCERS, |out| dedupe.producers.encode(out));
     section(&mut out, TAG_QOS2, |out| dedupe.qos2.encode(out));
     if dedupe.has_transactions() {
@@ -206,6 +208,7 @@ pub(crate) fn encode(
     if index.aborted.len() > 0 {
         section(&mut out, TAG_ABORTED, |out| index.aborted.encode(out));
     }
+
     let crc = crc32c::crc32c(&out);
     out.extend_from_slice(&crc.to_le_bytes());
     out
@@ -272,6 +275,7 @@ fn with_section(
     let mut out = Vec::with_capacity(file.len() + new.map_or(0, <[u8]>::len) + 64);
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&VERSION.to_le_bytes());
+
     while !fields.0.is_empty() {
         let (tag, payload) = next_section(&mut fields)?;
         match tag {
@@ -285,9 +289,11 @@ fn with_section(
             _ => section(&mut out, tag, |out| out.extend_from_slice(payload)),
         }
     }
+
     if let Some(new) = new {
         section(&mut out, replaced, |out| out.extend_from_slice(new));
     }
+
     let crc = crc32c::crc32c(&out);
     out.extend_from_slice(&crc.to_le_bytes());
     Ok(out)
@@ -423,16 +429,19 @@ pub(crate) fn decode(
             _ => {}
         }
     }
+
     let header = found_header.ok_or(IndexFileError::Section(TAG_HEADER))?;
     let digest = digest(chunks, &header).ok_or(IndexFileError::Section(TAG_CHUNKS))?;
     let entries = entries(offsets, times).ok_or(IndexFileError::Section(TAG_OFFSETS))?;
     let range = (header.min_timestamp, header.max_timestamp);
     let mut index = Index::from_parts(header.base, interval, entries, range);
     index.aborted = aborted;
+
     if let Some(section) = transactions {
         let decoded = dedupe.decode_transactions(section);
         decoded.ok_or(IndexFileError::Section(TAG_TRANSACTIONS))?;
     }
+
     Ok(Contents {
         header,
         index,
@@ -504,6 +513,7 @@ fn entries(offsets: &[u8], times: &[u8]) -> Option<Vec<Entry>> {
     if offsets.len() != times.len() || !offsets_rest.is_empty() || !times_rest.is_empty() {
         return None;
     }
+
     let mut entries: Vec<Entry> = Vec::with_capacity(offsets.len());
     for (pair, time) in offsets.iter().zip(times) {
         let mut fields = Fields(pair);

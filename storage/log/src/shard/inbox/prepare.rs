@@ -133,6 +133,7 @@ fn of_pair(
     if first.size_bytes() + record.size_bytes() > RECORD_BYTES_MAX {
         return Err(AppendError::BatchTooLarge);
     }
+
     let pair = RecordPair {
         first,
         second: record,
@@ -206,6 +207,7 @@ pub(super) fn prepare_replica(
         qos2: Vec::new(),
         copied: false,
     };
+
     let mut next = append.at;
     while !rest.is_empty() {
         let header = BatchHeader::parse(&rest).map_err(|_| AppendError::InvalidBatch)?;
@@ -216,12 +218,14 @@ pub(super) fn prepare_replica(
         if check_stored(&batch).is_err() && !planted(Bug::UncheckedReplica) {
             return Err(AppendError::InvalidBatch);
         }
+
         qos2_of(&header, &batch, decompressed_bytes_max, |id| {
             work.qos2.push(id)
         });
         next = header.next_offset();
         work.batches.push((header, batch));
     }
+
     if work.batches.is_empty() {
         return Err(AppendError::InvalidBatch);
     }

@@ -33,6 +33,7 @@ impl Shard {
         if !wanted || busy || core.now < rounds.make_after {
             return;
         }
+
         let (sender, receiver) = oneshot::channel();
         let env = core.env.clone();
         let options = core.options.clone();
@@ -47,6 +48,7 @@ impl Shard {
             // If the shard is gone, the ring is not needed.
             let _ = sender.send(made);
         };
+
         core.env.tasks.blocking("log-journal", Box::new(work));
         rounds.making = Some(receiver);
     }
@@ -75,15 +77,18 @@ impl Shard {
         if let Some(round) = self.cut_round() {
             return self.write_journal(round);
         }
+
         let core = &mut self.core;
         if !may_start || (core.syncs.journal.is_empty() && core.syncs.notes.is_empty()) {
             return;
         }
+
         let (picked, payload) = self.pick();
         let notes = self.take_notes();
         if picked.is_empty() && notes.is_empty() {
             return;
         }
+
         let core = &mut self.core;
         let Some(journal) = &mut core.journal else {
             return;
@@ -129,6 +134,7 @@ impl Shard {
                 }
             }
         }
+
         if let Some(round) = round {
             self.write_journal(round);
         }
@@ -150,6 +156,7 @@ impl Shard {
             }
             None => journal.place_trim()?,
         };
+
         Some(Round {
             jobs: Vec::new(),
             notes,
@@ -202,6 +209,7 @@ impl Shard {
             let Some(bytes) = writer.pick(core) else {
                 continue;
             };
+
             if bytes > bytes_max {
                 writer.want_in_place(core);
                 continue;
@@ -211,6 +219,7 @@ impl Shard {
                 core.syncs.journal.push_front(slot);
                 break;
             }
+
             payload += bytes;
             picked.push(slot);
         }
@@ -233,9 +242,11 @@ impl Shard {
         let took = core.now.saturating_sub(done.started);
         self.rounds.quick = took <= QUICK;
         core.linger.round_over(done.started);
+
         core.metrics.journal_seconds.observe(took.as_secs_f64());
         core.metrics.journal_records.inc();
         core.metrics.journal_bytes.inc_by(done.bytes);
+
         let Some(journal) = &core.journal else {
             return;
         };
@@ -244,11 +255,13 @@ impl Shard {
         core.metrics
             .journal_used_bytes
             .add(used as i64 - before as i64);
+
         if let Err(error) = done.result {
             let path = journal.path().clone();
             let error = Arc::from(error.to_string());
             return self.fail(ShardFailure { path, error });
         }
+
         for reply in self.rounds.cutting.drain(..) {
             let _ = reply.send(Ok(()));
         }

@@ -208,6 +208,7 @@ impl Shard {
         else {
             return;
         };
+
         let mut jobs = Vec::new();
         for (sequence, slot) in journal.holders_to_trim(TRIM_SEGMENTS) {
             let writer = self.writers.get_mut(slot).and_then(Option::as_mut);
@@ -218,6 +219,7 @@ impl Shard {
                 None => journal.release(sequence, slot),
             }
         }
+
         if !jobs.is_empty() {
             self.rounds.trim = Some(syncer::start(&self.core.env, &self.core.health, jobs));
         }

@@ -39,6 +39,7 @@ impl Writer {
         if self.staged.tickets.is_empty() && self.staged.batches.is_empty() {
             return 0;
         }
+
         let bytes = self.staged.bytes;
         self.classify_staged(core);
         if !self.staged.batches.is_empty() {
@@ -52,6 +53,7 @@ impl Writer {
             self.index_aborted(core);
             self.publish(core);
         }
+
         self.settle(core);
         self.schedule_sync(core);
         self.request_roll(core);
@@ -64,6 +66,7 @@ impl Writer {
             .as_mut()
             .expect("appends are staged only while there is an active segment");
         active.reserve(self.staged.bytes, now);
+
         let mut position = active.position;
         let mut next = active.next;
         let mut slices = SmallVec::<[IoSlice<'_>; 4]>::with_capacity(self.staged.batches.len());
@@ -91,6 +94,7 @@ impl Writer {
             partition = %self.shared.name, %error,
             "failed to write to the active segment"
         );
+
         {
             let mut dedupe = self.shared.dedupe.lock();
             if planted(Bug::NoUnwind) {
@@ -107,6 +111,7 @@ impl Writer {
         self.cut_back(core);
         self.sync_deferred(core);
         self.gap_guard.arm(core.now);
+
         let error = match kind {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => AppendError::NoSpace,
             other => AppendError::Io(other),
@@ -115,6 +120,7 @@ impl Writer {
             let rejected = self.staged.tickets.len() as u64;
             core.metrics.rejected_no_space.inc_by(rejected);
         }
+
         self.staged.batches.clear();
         self.staged.bytes = 0;
         for staged in self.staged.tickets.drain(..) {
@@ -130,6 +136,7 @@ impl Writer {
         let Err(error) = active.file.set_len(active.position) else {
             return;
         };
+
         let failure = PartitionFailure::Truncate {
             path: active.segment.path.clone(),
             position: active.position,
@@ -139,6 +146,7 @@ impl Writer {
             partition = %self.shared.name, %failure,
             "the partition has failed and is read-only"
         );
+
         self.awaits_truncation = true;
         self.shared.set_status(Status::Failed);
         core.send_event(LogEvent::PartitionFailed {
@@ -156,6 +164,7 @@ impl Writer {
         if core.health.has_failed() || active.file.set_len(active.position).is_err() {
             return false;
         }
+
         self.awaits_truncation = false;
         self.gap_guard.arm(core.now);
         self.shared.set_status(Status::Open);
@@ -168,6 +177,7 @@ impl Writer {
         let Some(active) = self.active.as_ref().filter(|_| !aborted.is_empty()) else {
             return;
         };
+
         let mut is_full = false;
         if let Some((_, index)) = &mut active.segment.state.write().open {
             aborted
@@ -175,6 +185,7 @@ impl Writer {
                 .for_each(|transaction| index.aborted.push(transaction));
             is_full = index.aborted.len() >= SEGMENT_ABORTED_MAX;
         }
+
         if is_full && matches!(self.role, Role::Leader(_)) {
             self.want_roll(core, RollReason::IndexFull);
         }
@@ -206,12 +217,14 @@ impl Writer {
         if planted(Bug::SyncedPointAhead) {
             core.note_synced(self.shared.id, active);
         }
+
         for (_, batch) in batches {
             active.digest.update(batch);
         }
         core.metrics.append_bytes.inc_by(self.staged.bytes as u64);
         core.metrics.append_batches.inc_by(batches.len() as u64);
         core.points.grew(self.slot, self.staged.bytes as u64);
+
         // A follower without readers skips the cache, where it would evict the batches of partitions
         // led here.
         if self.role != Role::Follower || self.shared.has_readers() {
@@ -222,6 +235,7 @@ impl Writer {
             };
             cache(core, &self.shared, batches, keep);
         }
+
         let log_end = active.next;
         let readable = {
             let mut state = self.shared.state.write();
@@ -236,6 +250,7 @@ impl Writer {
         } else {
             self.shared.wake_tail();
         }
+
         self.staged.batches.clear();
         self.staged.bytes = 0;
         self.staged.undo_producers.clear();
@@ -256,6 +271,7 @@ impl Writer {
             Flush::Always if !planted(Bug::EarlyAck) => synced,
             Flush::Always | Flush::Os | Flush::Interval { .. } => Offset(i64::MAX),
         };
+
         for staged in self.staged.tickets.drain(..) {
             let StagedTicket {
                 ticket,
@@ -272,6 +288,7 @@ impl Writer {
                 core.acks.push(ticket, appended, permit);
                 continue;
             }
+
             if self.settings.flush == Flush::Always {
                 core.linger.arrived(ack);
             }
@@ -295,6 +312,7 @@ impl Writer {
         let Some(active) = self.active.as_ref().filter(|_| asks) else {
             return;
         };
+
         let age_ms = core.wall_ms - active.segment.created_wall_ms;
         let offsets = active.next.0 - active.segment.base.0;
         let nearly = |max: u64| max - max / 8;
@@ -324,6 +342,7 @@ impl Writer {
         let Some(active) = self.active.as_ref().filter(|_| !self.roll_requested) else {
             return self.roll_requested;
         };
+
         self.roll_requested = core.send_event(LogEvent::RollWanted {
             partition: self.shared.id,
             segment: active.segment.id,

@@ -93,6 +93,7 @@ impl Writer {
         if !self.gate.closed || !self.is_in_place() {
             return Err(PartitionError::NotFrozen);
         }
+
         let Install {
             end,
             held,
@@ -102,6 +103,7 @@ impl Writer {
         } = install;
         // Waiters whose data is already synced must not wait for the next segment.
         self.release_waiters(core);
+
         let base = next.base;
         let last_is_here = self.shared.chain.read().last().is_none_or(|last| last.held);
         assert!(
@@ -110,6 +112,7 @@ impl Writer {
         );
         self.shared.replace_last(&core.files, end, held, next);
         self.begin_producer_state(held && last_is_here, producer_state);
+
         {
             // Everything below the new segment is sealed, and so counts as committed (R14).
             let mut state = self.shared.state.write();
@@ -118,6 +121,7 @@ impl Writer {
             self.move_stable(ends);
         }
         self.release_committed(core);
+
         self.drop_journal_batches(core);
         match &active {
             Some(active) => core.note_synced(self.shared.id, active),
@@ -127,6 +131,7 @@ impl Writer {
         self.active = active;
         self.deferred.begin_segment();
         core.points.track(self.slot, 0);
+
         self.roll_requested = false;
         self.gate.is_lenient = false;
         self.open_gate(core);

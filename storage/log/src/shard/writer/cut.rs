@@ -24,11 +24,13 @@ impl Writer {
             let _ = reply.send(Err(error));
             return;
         }
+
         self.drop_journal_batches(core);
         self.leave_journal(core);
         let Some(active) = self.active.take() else {
             return;
         };
+
         {
             let mut state = self.shared.state.write();
             state.ends.log_end = cut.end;
@@ -40,6 +42,7 @@ impl Writer {
         self.shared.cuts.fetch_add(1, Ordering::AcqRel);
         let unsaved = cut.position.saturating_sub(active.saved_position);
         core.points.track(self.slot, unsaved);
+
         let note = Entry {
             partition: self.shared.id,
             segment: cut.segment,
@@ -50,6 +53,7 @@ impl Writer {
             crc: 0,
         };
         self.cutting = Some(Box::new(active));
+
         if core.journal.is_none() || planted(Bug::UnnotedCut) {
             let _ = reply.send(Ok(()));
             return;
@@ -99,6 +103,7 @@ impl Writer {
                 return Err(PartitionError::Failed);
             }
         };
+
         {
             let mut state = cut.segment.state.write();
             state.bytes = scan.position;
@@ -110,6 +115,7 @@ impl Writer {
         if !planted(Bug::CutKeepsProducers) {
             *self.shared.dedupe.lock() = dedupe;
         }
+
         let mut active = Active::new(cut.segment, cut.file, scan.next, scan.position, scan.digest);
         active.saved_position = cut.saved_position.min(scan.position);
         core.note_synced(self.shared.id, &active);

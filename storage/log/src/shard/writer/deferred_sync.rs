@@ -84,6 +84,7 @@ impl Writer {
         else {
             return;
         };
+
         let is_deferrable = segment == active.segment.id
             && self.role == Role::Leader(Commit::Own)
             && self.settings.flush == Flush::Always
@@ -95,10 +96,12 @@ impl Writer {
         if !is_deferrable {
             return;
         }
+
         let end = self.staged_end();
         if end <= reserved_end {
             self.deferred.from = from.or(Some(active.next));
         }
+
         let block = (end.0 - active.segment.base.0).clamp(BLOCK_OFFSETS_MIN, BLOCK_OFFSETS_MAX);
         if end.plus(block / 2) > reserved_end && core.now >= self.deferred.ask_at {
             self.deferred.ask_at = core.now + ASK_AGAIN_AFTER;
@@ -149,6 +152,7 @@ impl Writer {
         if end <= active.next {
             return Ok(());
         }
+
         let batch = RetainedBatch::spanning(active.next..end, active.segment.epoch);
         let batch = batch.ok_or(PartitionError::Io(io::ErrorKind::InvalidInput))?;
         let header = BatchHeader::parse(&batch).expect("the batch was just built");
@@ -156,6 +160,7 @@ impl Writer {
         if self.commit(core) == 0 {
             return Err(PartitionError::Io(io::ErrorKind::WriteZero));
         }
+
         // Readers expect records in each cached batch.
         core.cache.lock().remove(&self.shared, &core.metrics);
         Ok(())

@@ -69,12 +69,14 @@ impl Writer {
         if self.settings.flush == Flush::Os || core.journal.is_none() {
             return self.drop_journal_batches(core);
         }
+
         if let Some(active) = self.active.as_ref().filter(|active| !active.is_dirty()) {
             // With nothing unsynced, retention can resume after a period without.
             let position = active.position;
             self.kept
                 .get_or_insert_with(|| JournalBatches::new(position));
         }
+
         // An interval leaves half of the memory to the appends that wait for the journal. Its
         // batches are copied, because each could keep a much larger buffer in memory for long.
         let (bytes_max, retain): (usize, fn(&Bytes) -> Bytes) = if is_always {
@@ -276,18 +278,21 @@ impl Writer {
         self.kept = Some(JournalBatches::new(active.position));
         self.syncing = Syncing::Running;
         core.kept_bytes -= kept.bytes;
+
         // Replay must be able to find every acknowledged byte.
         assert_eq!(
             (kept.from, kept.from + kept.bytes as u64),
             (active.synced_position, active.position),
             "journaled bytes must span from the synced position to the end of the segment"
         );
+
         if active.journaled.is_none() {
             active.journaled = Some(sequence);
             if let Some(journal) = &mut core.journal {
                 journal.hold(sequence, self.slot);
             }
         }
+
         let length = u32::try_from(kept.bytes).expect("bounded by the maximum journal payload");
         Some(JournalJob {
             mark: Self::mark(self.slot, active),
@@ -360,6 +365,7 @@ impl Writer {
             return;
         };
         self.syncing = Syncing::No;
+
         let needs_note = match self.settings.flush {
             // A note costs a block in the journal, and only helps to detect the loss of these
             // records.
@@ -368,6 +374,7 @@ impl Writer {
             Flush::Interval { .. } => active.in_place == 0,
             Flush::Os => false,
         };
+
         if kind == SyncKind::InPlace {
             active.in_place = mark.position;
         }
@@ -378,6 +385,7 @@ impl Writer {
             core.note_synced(self.shared.id, active);
             self.report_synced_to_points(core);
         }
+
         if kind == SyncKind::InPlace {
             self.leave_journal(core);
             if needs_note {
@@ -387,6 +395,7 @@ impl Writer {
         if more {
             self.publish_synced(core, mark.upto);
         }
+
         self.release_frozen();
         if self.waiters.is_empty() && self.freezing.is_empty() {
             self.schedule_sync(core);

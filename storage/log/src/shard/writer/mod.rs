@@ -222,6 +222,7 @@ impl Writer {
         let is_first = active
             .as_ref()
             .is_some_and(|active| active.segment.epoch.0 == 0);
+
         let mut writer = Self {
             shared,
             slot,
@@ -246,6 +247,7 @@ impl Writer {
             roll_requested: false,
             touched: false,
         };
+
         writer.move_stable(&mut writer.shared.state.write().ends);
         writer.keep_base_producer_state();
         writer

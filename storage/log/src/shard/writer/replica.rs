@@ -56,6 +56,7 @@ impl Writer {
                 return Err(PartitionError::NoProducerState);
             }
         }
+
         let before = std::mem::replace(&mut self.role, role);
         if before == role {
             return Ok(self.shared.ends());
@@ -72,6 +73,7 @@ impl Writer {
                 self.fail_held_back(core, AppendError::NotFollower);
             }
         }
+
         let moved = self.move_committed(&mut self.shared.state.write().ends);
         self.release_committed(core);
         if moved {
@@ -203,12 +205,14 @@ impl Writer {
             qos2,
             copied: _,
         } = work;
+
         let unfenced = planted(Bug::UnfencedReplica);
         let rule = active.segment.rule;
         let is_of = |(header, _): &(_, _)| rule.has_epoch(header);
         if segment != active.segment.id || !(batches.iter().all(is_of) || unfenced) {
             return finish(caller.ticket, Err(AppendError::WrongSegment));
         }
+
         let end = self.staged_end();
         let first = batches.first().map(|(header, _)| header.base_offset);
         let last = batches.last().map(|(header, _)| header.next_offset());
@@ -218,9 +222,11 @@ impl Writer {
         if first != end {
             return finish(caller.ticket, Err(AppendError::NotAtEnd { end }));
         }
+
         self.update_producer_state(core, active.segment.base, &batches, &qos2);
         self.staged.bytes += bytes;
         self.staged.batches.append(&mut batches);
+
         let appended = Appended {
             base_offset: first,
             last_offset: Offset(next.0 - 1),
@@ -303,6 +309,7 @@ impl Writer {
                 .needs_producer_state
                 .store(true, Ordering::Release);
         }
+
         let leads = self.role == Role::Leader(Commit::External);
         // An empty segment leaves no index file that would have the state.
         let keeps = leads || (self.is_at_base() && self.base_producer_state.is_some());

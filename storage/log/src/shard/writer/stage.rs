@@ -53,10 +53,12 @@ impl Writer {
             message.fail(error);
             return;
         }
+
         if self.gate.is_shut() {
             self.hold_back(core, message);
             return;
         }
+
         let internal = matches!(&message.work, Work::Batch { internal, .. } if *internal);
         if !core.space.admits(internal) {
             core.metrics.rejected_no_space.inc();
@@ -74,6 +76,7 @@ impl Writer {
             self.hold_back(core, message);
             return;
         }
+
         core.space.take(message.bytes() as u64);
         self.staged.borrow_buffers(&mut core.spare_buffers);
         let caller = Caller {
@@ -111,6 +114,7 @@ impl Writer {
         let Some(active) = self.active.as_ref().filter(|_| leads) else {
             return false;
         };
+
         let filled = active.position + self.staged_bytes() as u64;
         let size = self.settings.segment_bytes;
         let size_max = size.saturating_add(size / SPARE_PART);
@@ -177,6 +181,7 @@ impl Writer {
         if planted(Bug::MissingMarker) && marker.is_some_and(|marker| !marker.commit) {
             return self.stage_unplaced_duplicate(caller);
         }
+
         self.close_batch(core);
         let Some(active) = &self.active else {
             return finish(caller.ticket, Err(AppendError::PartitionFailed));
@@ -186,11 +191,13 @@ impl Writer {
         header.base_offset = self.staged_end();
         stamp(&mut batch, header.base_offset, header.leader_epoch);
         let log_append_time = self.stamp_time(core, &mut batch, &mut header);
+
         if header.has_producer() {
             let mut dedupe = self.shared.dedupe.lock();
             let (undo, aborted) = dedupe.record(&header, marker, base, core.wall_ms);
             self.staged.note(undo, aborted);
         }
+
         let appended = Appended {
             base_offset: header.base_offset,
             last_offset: header.last_offset(),
@@ -240,6 +247,7 @@ impl Writer {
                 return finish(caller.ticket, Err(AppendError::NotAtEnd { end }));
             }
         }
+
         if let MqttRecords::One(_, Some(id)) | MqttRecords::Pair(_, Some(id)) = &work.records {
             let end = self.staged_end();
             let mut dedupe = core.producer_expiry.lock(&self.shared.dedupe);
@@ -264,11 +272,13 @@ impl Writer {
                 }
             }
         }
+
         let bytes = work.records.framed_bytes();
         let open = self.staged.open.as_ref();
         if open.is_some_and(|open| open.builder.size_bytes() + bytes > MQTT_BATCH_BYTES_MAX) {
             self.close_batch(core);
         }
+
         let offset = self.staged_end();
         let options = BatchOptions {
             attributes: Attributes(0).with_mqtt(true),
@@ -279,6 +289,7 @@ impl Writer {
             builder: BatchBuilder::reusing(std::mem::take(scratch), options, bytes),
             base: offset,
         });
+
         let attributes = work.attributes;
         let timestamp = work.timestamp;
         match &work.records {
@@ -289,6 +300,7 @@ impl Writer {
                 builder.push(pair.second_attributes, pair.second_timestamp, &pair.second);
             }
         }
+
         let end = self.staged_end();
         let stamps = self.settings.timestamp_type == TimestampType::LogAppendTime;
         let appended = Appended {

@@ -176,6 +176,7 @@ impl Dumper<'_> {
             Ok(opened) => opened,
             Err(error) => return self.damage(&Finding::unread(self.fs, &path, &error)),
         };
+
         let item = Item::new("segment")
             .text("file", path.display())
             .number("base", files.base.0)
@@ -183,6 +184,7 @@ impl Dumper<'_> {
             .flag("sealed", files.index)
             .number("file_bytes", as_i64(len));
         self.show(&item)?;
+
         let mut sealed = None;
         for (there, extension) in [
             (files.index, paths::INDEX),
@@ -202,6 +204,7 @@ impl Dumper<'_> {
                 Err(problem) => self.damage(&Finding::new(index_path, problem))?,
             }
         }
+
         if self.options.batches || self.options.records {
             let limit = sealed.as_ref().map_or(len, |c| len.min(c.header.bytes));
             self.batches(&path, &*file, limit, files, sealed.as_ref())?;
@@ -235,9 +238,11 @@ impl Dumper<'_> {
             .number("qos2_sessions", as_i64(contents.dedupe.qos2.len() as u64));
         self.show(&item)?;
         self.producers(contents)?;
+
         if !self.options.index {
             return Ok(());
         }
+
         for entry in entries {
             let item = Item::new("entry")
                 .number("offset", header.base.plus(i64::from(entry.offset)).0)
@@ -245,6 +250,7 @@ impl Dumper<'_> {
                 .number("max_timestamp_before", entry.max_before);
             self.show(&item)?;
         }
+
         self.labels(path, contents)?;
         for (number, digest) in chunks.iter().enumerate() {
             let item = Item::new("chunk")
@@ -283,6 +289,7 @@ impl Dumper<'_> {
         if contents.header.labelled != Labelled::Yes {
             return Ok(());
         }
+
         let read = self
             .fs
             .open(path, OpenMode::Read)
@@ -295,6 +302,7 @@ impl Dumper<'_> {
             }
             Err(error) => return self.damage(&Finding::unread(self.fs, path, &error)),
         };
+
         let mut shown = Ok(());
         // A malformed dictionary ends the listing early, and `verify` reports the fault.
         let _ = dictionary.list(|label, positions| {

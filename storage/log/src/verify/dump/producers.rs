@@ -27,6 +27,7 @@ impl Dumper<'_> {
             }
             self.show(&item)?;
         }
+
         let lists = [
             (&state.transactions.spanning, true),
             (&contents.index.aborted, false),
@@ -41,6 +42,7 @@ impl Dumper<'_> {
                 self.show(&item)?;
             }
         }
+
         Ok(())
     }
 }

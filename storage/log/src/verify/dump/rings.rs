@@ -26,6 +26,7 @@ impl Dumper<'_> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) => return self.damage(&Finding::unread(self.fs, &journal, &error)),
         };
+
         let mut rings: Vec<(usize, PathBuf)> = entries
             .into_iter()
             .filter_map(|entry| {
@@ -36,6 +37,7 @@ impl Dumper<'_> {
             })
             .collect();
         rings.sort_unstable();
+
         for (shard, path) in rings {
             let found = self
                 .fs
@@ -74,11 +76,13 @@ impl Dumper<'_> {
             .maybe("trim", newest.map(|head| as_i64(head.trim)))
             .maybe("durable", newest.map(|head| as_i64(head.durable)));
         self.show(&item)?;
+
         if self.options.batches {
             for record in &ring.records {
                 self.ring_record(record)?;
             }
         }
+
         let Some(hole) = ring.hole else {
             return Ok(());
         };
@@ -101,6 +105,7 @@ impl Dumper<'_> {
         if only.is_some() && shown.is_empty() {
             return Ok(());
         }
+
         let head = &record.head;
         let item = Item::new("journal_record")
             .number("sequence", as_i64(head.sequence))
@@ -110,6 +115,7 @@ impl Dumper<'_> {
             .number("entries", as_i64(head.entries as u64))
             .number("payload_bytes", as_i64(head.payload as u64));
         self.show(&item)?;
+
         for piece in shown {
             let entry = &piece.entry;
             let item = Item::new("journal_entry")
