@@ -78,8 +78,7 @@ impl NewestBatches {
     /// range.
     pub(super) fn of(dedupe: Option<&ProducerState>) -> Self {
         Self(dedupe.map(|dedupe| {
-            let producers = dedupe.producers.iter();
-            let newest = producers.map(|(id, producer)| {
+            let newest = dedupe.producers.iter().map(|(id, producer)| {
                 let last = producer.marks().last().map(|mark| mark.last_offset);
                 (*id, (producer.epoch, last))
             });

@@ -181,8 +181,11 @@ impl Compaction {
     ) -> Result<Self, CompactError> {
         let sources: Vec<SourceSegment> = {
             let chain = shared.chain.read();
-            let sealed = chain.iter().map_while(|segment| SourceSegment::of(segment));
-            sealed.take_while(|s| s.end <= options.end).collect()
+            chain
+                .iter()
+                .map_while(|segment| SourceSegment::of(segment))
+                .take_while(|s| s.end <= options.end)
+                .collect()
         };
 
         let from = options.first_dirty;
@@ -490,12 +493,12 @@ fn groups(
                 && source.spec.base == last.end
         });
 
-        match groups.last_mut().filter(|_| fits) {
-            Some(group) => {
+        match groups.last_mut() {
+            Some(group) if fits => {
                 bytes += source.bytes;
                 group.push(source.clone());
             }
-            None => {
+            _ => {
                 bytes = source.bytes;
                 groups.push(vec![source.clone()]);
             }

@@ -90,8 +90,10 @@ fn put_keys(
 
     for record in records(batch, decompressed_bytes_max)?.iter() {
         let record = record?;
-        let key = record.key.filter(|_| record.offset >= from);
-        if key.is_some_and(|key| !map.put(key, record.offset)) {
+        if let Some(key) = record.key
+            && record.offset >= from
+            && !map.put(key, record.offset)
+        {
             return Ok(Some(record.offset));
         }
     }

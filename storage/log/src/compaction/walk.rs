@@ -65,7 +65,11 @@ impl SourceSegment {
     /// Returns `None` if the segment is not sealed, or is not stored on this node.
     pub(super) fn of(segment: &Segment) -> Option<Self> {
         let info = segment.info();
-        let end = info.end.filter(|_| info.held)?;
+        if !info.held {
+            return None;
+        }
+
+        let end = info.end?;
         Some(Self {
             spec: segment.spec(),
             end,
@@ -145,12 +149,17 @@ impl Walk {
                     None => error.into(),
                 };
 
-                let header = reader.header(self.position).map_err(io)?;
-                let header = header.map_err(|bad| damaged(&bad))?;
+                let header = reader
+                    .header(self.position)
+                    .map_err(io)?
+                    .map_err(|bad| damaged(&bad))?;
                 rule.check(&header, self.next)
                     .map_err(|bad| damaged(&bad))?;
-                let batch = reader.batch(self.position, &header).map_err(io)?;
-                let batch = batch.map_err(|bad| damaged(&bad))?;
+                let batch = reader
+                    .batch(self.position, &header)
+                    .map_err(io)?
+                    .map_err(|bad| damaged(&bad))?;
+
                 let wanted = visit(&header, batch).map_err(|error| match error {
                     CompactError::Batch(error) => damaged(&error),
                     other => other,

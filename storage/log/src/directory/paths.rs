@@ -113,8 +113,9 @@ pub(crate) fn parse_segment(name: &str) -> Result<(Offset, SegmentId, &str), Unk
         Some((Offset(base), SegmentId(id), extension))
     };
     as_written(name, said(), |(base, id, extension)| {
-        let mut known = [LOG, INDEX, SNAPSHOT].into_iter();
-        let known = known.find(|known| known.eq_ignore_ascii_case(extension));
+        let known = [LOG, INDEX, SNAPSHOT]
+            .into_iter()
+            .find(|known| known.eq_ignore_ascii_case(extension));
         segment_file(*base, *id, known.unwrap_or(extension))
     })
 }

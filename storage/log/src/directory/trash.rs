@@ -171,8 +171,9 @@ impl TrashAges {
 
         let mut due = Vec::new();
         for entry in entries {
-            let seen = before.get(&entry.name);
-            let seen = seen.map_or(Duration::ZERO, |seen| seen.saturating_add(passed));
+            let seen = before
+                .get(&entry.name)
+                .map_or(Duration::ZERO, |seen| seen.saturating_add(passed));
             looks.seen.insert(entry.name.clone(), seen);
             if seen >= KEPT {
                 due.push(entry);

@@ -95,7 +95,11 @@ impl Header {
             return Err(is_whole.then_some(version));
         }
 
-        let header = || {
+        if !is_whole {
+            return Err(None);
+        }
+
+        let mut header = || {
             Some(Self {
                 generation: fields.u64()?,
                 ring: u128::from_le_bytes(fields.take()?),
@@ -107,8 +111,7 @@ impl Header {
                 },
             })
         };
-        let mut header = header;
-        header().filter(|_| is_whole).ok_or(None)
+        header().ok_or(None)
     }
 }
 

@@ -98,7 +98,9 @@ pub(crate) async fn replay(
         for shard in in_use {
             report_if_missing(&*fs, &paths::ring(&root, shard), &points)?;
         }
-        if let Some(path) = proof_file.filter(|_| points.is_journal_lost()) {
+        if let Some(path) = proof_file
+            && points.is_journal_lost()
+        {
             remove_durably(&*fs, &path).map_err(LogError::io(&path))?;
         }
         look(&*fs, &root, shards, ring_bytes)
@@ -326,8 +328,8 @@ async fn apply(
         let dir = dir.to_owned();
         let work = move || {
             let mut unapplied = RingSet::default();
-            let mut part = part.into_iter();
             let result = part
+                .into_iter()
                 .try_for_each(|(target, pieces)| {
                     apply_to(&*fs, &dir, target, &pieces, &mut unapplied)
                 })
@@ -383,8 +385,10 @@ fn apply_to(
             // The preceding bytes were synced in this file and are gone. Recovery must see that
             // loss, so the gap must not be filled.
             tracing::error!(path = %path.display(), length, position, "segment file is truncated: cannot replay the journal into it");
-            let rest = pieces.iter().skip(index);
-            rest.for_each(|piece| unapplied.add(&piece.file));
+            pieces
+                .iter()
+                .skip(index)
+                .for_each(|piece| unapplied.add(&piece.file));
             break;
         }
 

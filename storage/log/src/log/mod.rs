@@ -181,8 +181,8 @@ impl Log {
         let options = &tools.options;
         let run_id = u128::from_be_bytes(env.random_uuid());
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
-        let scrub = ScrubState::load(&*env.fs, paths::scrub(&options.dir));
-        let scrub = Arc::new(scrub);
+        let scrub = Arc::new(ScrubState::load(&*env.fs, paths::scrub(&options.dir)));
+
         let mut shards = Vec::with_capacity(options.shards);
         let mut tail_caches = Vec::with_capacity(options.shards);
         let tail_pool = TailPool::default();
@@ -485,15 +485,20 @@ impl Log {
 
     /// Returns the health of each shard.
     pub fn health(&self) -> Vec<ShardHealth> {
-        let shards = self.inner.shards.iter();
-        shards.map(|inbox| inbox.health().report()).collect()
+        self.inner
+            .shards
+            .iter()
+            .map(|inbox| inbox.health().report())
+            .collect()
     }
 
     /// Returns the I/O activity of each shard so far. While the log waits for a file descriptor, no
     /// operation counts as in flight, because the disk is not what holds it up.
     pub fn activity(&self) -> Vec<ShardActivity> {
-        let shards = self.inner.shards.iter();
-        let mut activity: Vec<_> = shards
+        let mut activity: Vec<_> = self
+            .inner
+            .shards
+            .iter()
             .map(|inbox| inbox.health().activity.report())
             .collect();
         if self.inner.fs.is_waiting() {

@@ -151,8 +151,9 @@ impl Log {
         let error_path = paths::partitions(&self.inner.tools.options.dir);
         let inner = self.inner.clone();
         let remove = move || {
-            let mut tiered = tiered.into_iter();
-            tiered.try_for_each(|(id, end)| inner.remove_tiered(id, end))
+            tiered
+                .into_iter()
+                .try_for_each(|(id, end)| inner.remove_tiered(id, end))
         };
         let removed = self.inner.tools.env.blocking("log-remove", remove).await;
         removed
@@ -210,10 +211,12 @@ impl LogInner {
         let mut moved = 0;
         for topic_entry in fs.read_dir(&dir)? {
             let topic_dir = dir.join(&topic_entry.name);
-            let topic = paths::parse_topic(&topic_entry.name).ok();
-            let Some(topic) = topic.filter(|_| topic_entry.is_dir) else {
-                tracing::warn!(path = %topic_dir.display(), "ignoring an entry that is not a topic directory");
-                continue;
+            let topic = match paths::parse_topic(&topic_entry.name) {
+                Ok(topic) if topic_entry.is_dir => topic,
+                _ => {
+                    tracing::warn!(path = %topic_dir.display(), "ignoring an entry that is not a topic directory");
+                    continue;
+                }
             };
 
             let mut strays = Vec::new();

@@ -155,8 +155,7 @@ fn lacks_previous(shared: &SharedPartition) -> bool {
 /// Starts to store the last segment on this node, from the segment's base on.
 pub(super) async fn hold(inner: &PartitionInner, id: SegmentId) -> Result<(), PartitionError> {
     let last = inner.shared.chain.read().last().cloned();
-    let last = last.filter(|last| last.id == id && last.end().is_none());
-    let Some(last) = last else {
+    let Some(last) = last.filter(|last| last.id == id && last.end().is_none()) else {
         let end = inner.shared.ends().log_end;
         return Err(PartitionError::NotNext { end });
     };
@@ -228,8 +227,9 @@ async fn remove_empty(inner: &PartitionInner, segment: Arc<Segment>) {
 /// Writes the index file of a segment that is being sealed. Nothing is appended meanwhile, so the
 /// current producer state is the state at the segment's end.
 fn write_index(fs: &dyn Fs, frozen: &Frozen, shared: &SharedPartition) -> io::Result<()> {
-    let bytes = frozen.index_file(&shared.dedupe.lock());
-    let bytes = bytes.ok_or(io::ErrorKind::InvalidInput)?;
+    let bytes = frozen
+        .index_file(&shared.dedupe.lock())
+        .ok_or(io::ErrorKind::InvalidInput)?;
     fs.write_atomic(&frozen.segment.path.with_extension(paths::INDEX), &bytes)?;
     frozen.file.give_back();
     delete_file(fs, &frozen.segment.path.with_extension(paths::SNAPSHOT))

@@ -251,9 +251,11 @@ impl Partition {
         let rejected = PartitionError::CannotCopy(id);
         let removed = {
             let mut chain = shared.chain_mut();
-            let place = chain.iter_mut().find(|segment| segment.id == id);
-            let place = place.filter(|segment| segment.end().is_some());
-            let place = place.ok_or(rejected)?;
+            let place = chain
+                .iter_mut()
+                .find(|segment| segment.id == id)
+                .filter(|segment| segment.end().is_some())
+                .ok_or(rejected)?;
             if !place.held {
                 return Ok(None);
             }
@@ -339,8 +341,10 @@ pub(super) async fn add(
     let id = copy.id();
     let shared = inner.shared.clone();
     let check = move || copy.check(&options, &shared);
-    let checked = chain::blocking(inner, check).await?;
-    let checked = checked.ok_or(PartitionError::BadCopy(id))?;
+    let checked = chain::blocking(inner, check)
+        .await?
+        .ok_or(PartitionError::BadCopy(id))?;
+
     let _admin = inner.admin.lock().await;
     may_come(&inner.shared)?;
 
@@ -371,9 +375,10 @@ pub(super) fn held(shared: &SharedPartition, id: SegmentId) -> Result<Arc<Segmen
     let chain = shared.chain.read();
     let found = chain.iter().find(|segment| segment.id == id);
     let end = found.and_then(|s| s.end());
-    let held = found.filter(|s| s.held);
-    let sealed = held.filter(|_| end.is_some()).cloned();
-    sealed.ok_or(ReadError::NotHeld { segment: id, end })
+    match found {
+        Some(segment) if segment.held && end.is_some() => Ok(segment.clone()),
+        _ => Err(ReadError::NotHeld { segment: id, end }),
+    }
 }
 
 /// Returns the sealed segment if not held here.
@@ -396,8 +401,10 @@ fn sealed(
     }
 
     let chain = shared.chain.read();
-    let found = chain.iter().find(|segment| segment.id == id);
-    let found = found.filter(|segment| segment.held == is_held && segment.end().is_some());
+    let found = chain
+        .iter()
+        .find(|segment| segment.id == id)
+        .filter(|segment| segment.held == is_held && segment.end().is_some());
     found.cloned().ok_or(PartitionError::CannotCopy(id))
 }
 

@@ -114,10 +114,12 @@ impl SegmentCopy {
             return Ok(());
         }
 
-        let digest = self.chunks.get(number as usize).copied();
-        let fits = bytes.len() as u64 == self.chunk_bytes(number);
         let rejected = PartitionError::BadCopy(self.spec.id);
-        let digest = digest.filter(|_| fits).ok_or(rejected)?;
+        let digest = self.chunks.get(number as usize).copied().ok_or(rejected)?;
+        if bytes.len() as u64 != self.chunk_bytes(number) {
+            return Err(rejected);
+        }
+
         self.unsynced += bytes.len() as u64;
         let syncs = self.unsynced >= SYNC_BYTES;
         if syncs {
@@ -160,9 +162,13 @@ impl SegmentCopy {
     ) -> Result<(), PartitionError> {
         let digest = self.chunks.get(number as usize).copied();
         let work = move || merge(&one, &other, digest?);
-        let merged = self.tools.env.blocking("log-copy", work).await;
-        let merged = merged.ok_or(PartitionError::Closed)?;
-        let merged = merged.ok_or(PartitionError::BadCopy(self.spec.id))?;
+        let merged = self
+            .tools
+            .env
+            .blocking("log-copy", work)
+            .await
+            .ok_or(PartitionError::Closed)?
+            .ok_or(PartitionError::BadCopy(self.spec.id))?;
         self.put(number, merged.into()).await
     }
 

@@ -160,9 +160,10 @@ fn read_index(
             && index.offsets() == offsets
             && index.bytes() == segment.state.read().bytes;
 
-        let dictionary = index_file::labels(&file).ok()?;
-        let dictionary = dictionary.filter(|bytes| bytes.len() <= LABELS_BYTES_MAX);
-        let dictionary = dictionary.map(Bytes::copy_from_slice);
+        let dictionary = index_file::labels(&file)
+            .ok()?
+            .filter(|bytes| bytes.len() <= LABELS_BYTES_MAX)
+            .map(Bytes::copy_from_slice);
         is_ours.then(|| (index, bytes.into(), dictionary))
     };
 

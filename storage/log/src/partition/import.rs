@@ -34,11 +34,17 @@ impl Partition {
 
         let hashed = batches.clone();
         let hash = move || -> Vec<u128> {
-            let chunks = hashed.chunks(CHUNK_BYTES as usize);
-            chunks.map(XxHash3_128::oneshot).collect()
+            hashed
+                .chunks(CHUNK_BYTES as usize)
+                .map(XxHash3_128::oneshot)
+                .collect()
         };
-        let chunks = tools.env.blocking("log-copy", hash).await;
-        let chunks = chunks.ok_or(PartitionError::Closed)?;
+        let chunks = tools
+            .env
+            .blocking("log-copy", hash)
+            .await
+            .ok_or(PartitionError::Closed)?;
+
         // The copy builds the index, and finds the timestamps.
         let index = Index::new(spec.base, tools.options.index_interval_bytes);
         let (min_timestamp, max_timestamp) = index.time_range();

@@ -89,8 +89,8 @@ fn read_batches(
 /// Returns the position and header of the batch that holds `from`, if that batch is near `located`
 /// and has records.
 fn seek(segment: &Segment, located: &Located, from: Offset) -> Option<(u64, BatchHeader)> {
-    let mut window = [0; SEEK_WINDOW_BYTES];
-    let window = window.get_mut(..readable(located, located.start, SEEK_WINDOW_BYTES))?;
+    let mut buffer = [0; SEEK_WINDOW_BYTES];
+    let window = buffer.get_mut(..readable(located, located.start, SEEK_WINDOW_BYTES))?;
     if !located.file.read_cached_at(window, located.start) {
         return None;
     }

@@ -42,8 +42,10 @@ pub(super) async fn producer_state(
 ) -> Result<Bytes, PartitionError> {
     let (segment, before) = {
         let chain = inner.shared.chain.read();
-        let at = chain.iter().position(|segment| segment.id == id);
-        let at = at.ok_or(PartitionError::NoProducerState)?;
+        let at = chain
+            .iter()
+            .position(|segment| segment.id == id)
+            .ok_or(PartitionError::NoProducerState)?;
         let before = at.checked_sub(1).and_then(|at| chain.get(at)).cloned();
         let segment = chain
             .get(at)
@@ -60,7 +62,9 @@ pub(super) async fn producer_state(
             .await?;
         // After a roll in between, the returned state belongs to the next segment.
         let chain = inner.shared.chain.read();
-        led = led.filter(|_| chain.last().is_some_and(|last| last.id == id));
+        if chain.last().is_none_or(|last| last.id != id) {
+            led = None;
+        }
     }
 
     let options = inner.tools.options.clone();
@@ -140,15 +144,16 @@ pub(super) async fn install(
             && (header.base, header.end) == (spec.base, spec.base)
             && header.epoch == spec.epoch
             && header.bytes == 0;
-        if ours {
-            if is_tiered {
-                base_state::save(&*fs, &dir, &producer_state)?;
-            }
-            put_producer_state(&*fs, &dir, &spec, &producer_state)?;
-            fs.sync_dir(&dir)?;
+        if !ours {
+            return Ok(None);
         }
 
-        Ok(Some(contents.dedupe).filter(|_| ours))
+        if is_tiered {
+            base_state::save(&*fs, &dir, &producer_state)?;
+        }
+        put_producer_state(&*fs, &dir, &spec, &producer_state)?;
+        fs.sync_dir(&dir)?;
+        Ok(Some(contents.dedupe))
     })
     .await?
     .ok_or(PartitionError::BadProducerState)?;

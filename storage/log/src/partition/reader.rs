@@ -391,7 +391,8 @@ fn read_segment(
 
     segment.read_ahead.ended(position, position + length as u64);
     let chunk = Chunk::of_file(&bytes, length, next);
-    Ok((chunk, sealed_end.filter(|_| reaches_end)))
+    let next_base = if reaches_end { sealed_end } else { None };
+    Ok((chunk, next_base))
 }
 
 /// Reads a byte range, or only the part before a chunk with a digest mismatch.

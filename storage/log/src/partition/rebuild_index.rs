@@ -18,8 +18,11 @@ impl Partition {
         let files = tools.files.clone();
         let before = {
             let chain = self.inner.shared.chain.read();
-            let before = chain.iter().take_while(|other| other.id != segment.id);
-            before.map(|other| other.spec()).collect::<Vec<_>>()
+            chain
+                .iter()
+                .take_while(|other| other.id != segment.id)
+                .map(|other| other.spec())
+                .collect::<Vec<_>>()
         };
 
         let of = segment.clone();

@@ -94,8 +94,9 @@ impl Remnant {
     /// # Errors
     /// [`ReadError::Io`], also if the file has changed since the remnant was opened.
     pub async fn read(&self, from: Offset, bytes_max: usize) -> Result<Option<Chunk>, ReadError> {
-        let Some(prefix) = self.prefix.clone().filter(|_| from < self.end) else {
-            return Ok(None);
+        let prefix = match &self.prefix {
+            Some(prefix) if from < self.end => prefix.clone(),
+            _ => return Ok(None),
         };
 
         let read = move || {

@@ -182,7 +182,11 @@ fn splice(
     let same = run.iter().map(|segment| &segment.id).eq(old);
     let covers = run.first().is_some_and(|first| first.base == new.base)
         && run.last().is_some_and(|last| last.end() == new.end());
-    let end = new.end().filter(|_| same && covers).ok_or(rejected)?;
+    if !same || !covers {
+        return Err(rejected);
+    }
+    let end = new.end().ok_or(rejected)?;
+
     // The cache holds the original batches, including records that compaction has removed.
     inner.shared.cache.lock().pop(end);
     inner.shared.replaced.fetch_add(1, Ordering::AcqRel);
@@ -196,8 +200,7 @@ async fn discard(inner: &PartitionInner, new: SegmentSpec) {
         return;
     }
 
-    let segment = inner.shared.take_replacement(new.id);
-    let segment = segment.unwrap_or_else(|| {
+    let segment = inner.shared.take_replacement(new.id).unwrap_or_else(|| {
         Arc::new(Segment::not_held(
             &inner.shared.name,
             &inner.shared.dir,

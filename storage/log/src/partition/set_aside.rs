@@ -63,8 +63,9 @@ impl Partition {
     pub async fn trash_segment(&self, id: SegmentId) -> Result<Option<PathBuf>, PartitionError> {
         let shared = self.inner.shared.clone();
         let tools = self.inner.tools.clone();
-        let Some(segment) = shared.segment(id).filter(|_| self.has_failed()) else {
-            return Ok(None);
+        let segment = match shared.segment(id) {
+            Some(segment) if self.has_failed() => segment,
+            _ => return Ok(None),
         };
 
         chain::blocking(&self.inner, move || {

@@ -288,8 +288,10 @@ fn walk(
         }
 
         if header.last_offset() >= range.start {
-            let batch = reader.batch(position, &header).map_err(io)?;
-            let batch = batch.map_err(|_| BadBatch);
+            let batch = reader
+                .batch(position, &header)
+                .map_err(io)?
+                .map_err(|_| BadBatch);
             match batch.and_then(|batch| visit(&header, batch)) {
                 Ok(None) => {}
                 Ok(found) => return Ok(found),

@@ -157,10 +157,13 @@ impl Partition {
         let segments: Vec<Arc<Segment>> = {
             let chain = shared.chain.read();
             let first = chain.partition_point(|segment| segment.base <= from);
-            let later = chain.iter().skip(first.saturating_sub(1));
-            let within = later.take_while(|segment| segment.base < end);
-            let within = within.filter(|segment| segment.end().is_none_or(|end| from < end));
-            within.cloned().collect()
+            chain
+                .iter()
+                .skip(first.saturating_sub(1))
+                .take_while(|segment| segment.base < end)
+                .filter(|segment| segment.end().is_none_or(|end| from < end))
+                .cloned()
+                .collect()
         };
 
         let mut aborted = Vec::new();

@@ -154,15 +154,18 @@ impl ProducerState {
 
     /// Returns true if [`ProducerState::encode_transactions`] has anything to write.
     pub(crate) fn has_transactions(&self) -> bool {
-        let mut producers = self.producers.iter();
         self.transactions.spanning.len() > 0
-            || producers.any(|(_, producer)| producer.is_transactional())
+            || self
+                .producers
+                .iter()
+                .any(|(_, producer)| producer.is_transactional())
     }
 
     /// Appends the transactions section of an index file.
     pub(crate) fn encode_transactions(&self, out: &mut Vec<u8>) {
-        let producers = self.producers.iter();
-        let mut sorted: Vec<_> = producers
+        let mut sorted: Vec<_> = self
+            .producers
+            .iter()
             .filter(|(_, producer)| producer.is_transactional())
             .collect();
         sorted.sort_unstable_by_key(|(id, _)| **id);

@@ -256,9 +256,12 @@ impl Qos2 {
             let evicted = transient.clamp(ages.len() / 64, ages.len() / 8);
             let (_, &mut limit, _) = ages.select_nth_unstable(evicted);
 
-            let gone = self.map.iter().filter(|entry| age(*entry) < limit);
-            let ends = gone.map(|(_, session)| session.below);
-            self.evicted_below = ends.fold(self.evicted_below, Offset::max);
+            self.evicted_below = self
+                .map
+                .iter()
+                .filter(|entry| age(*entry) < limit)
+                .map(|(_, session)| session.below)
+                .fold(self.evicted_below, Offset::max);
             self.map.retain(|id, session| age((id, session)) >= limit);
         }
 

@@ -95,12 +95,13 @@ impl OpenTransactions {
     /// Returns all open transactions as aborted. For lack of a marker, each gets a distinct end
     /// offset that no log reaches.
     pub(crate) fn abandon(self) -> impl Iterator<Item = AbortedTransaction> {
-        let open = self.0.into_iter();
-        open.map(|(producer_id, first_offset)| AbortedTransaction {
-            producer_id,
-            first_offset,
-            last_offset: Offset(i64::MAX - 1 - first_offset.0),
-        })
+        self.0
+            .into_iter()
+            .map(|(producer_id, first_offset)| AbortedTransaction {
+                producer_id,
+                first_offset,
+                last_offset: Offset(i64::MAX - 1 - first_offset.0),
+            })
     }
 
     /// Returns the first offset of the earliest open transaction.
@@ -176,10 +177,13 @@ impl Transactions {
     /// Returns the producer and first offset of each transaction that begins below `committed_end`
     /// and has no marker below that offset.
     pub(crate) fn open_at(&self, committed_end: Offset) -> Vec<(ProducerId, Offset)> {
-        let ending = self.ended.iter().filter(|(.., at)| *at >= committed_end);
-        let ending = ending.map(|(id, first, _)| (*id, *first));
-        let all = ending.chain(self.open.0.iter().map(|(id, first)| (*id, *first)));
-        all.filter(|(_, first)| *first < committed_end).collect()
+        self.ended
+            .iter()
+            .filter(|(.., at)| *at >= committed_end)
+            .map(|(id, first, _)| (*id, *first))
+            .chain(self.open.0.iter().map(|(id, first)| (*id, *first)))
+            .filter(|(_, first)| *first < committed_end)
+            .collect()
     }
 
     /// The first offset of a producer's open transaction.

@@ -387,7 +387,9 @@ impl Opening<'_> {
             .map_err(LogError::io(&self.path))?;
 
         let is_corrupt = self.salvages() && self.synced_bytes() <= len;
-        if let Some(synced) = self.synced.filter(|_| self.salvages()) {
+        if let Some(synced) = self.synced
+            && self.salvages()
+        {
             let may_end;
             (scan, may_end) =
                 salvage::scan_past_corruption(&*file, &scan_options, synced, scan, &mut dedupe)

@@ -35,8 +35,8 @@ pub(crate) fn load(
     base: Offset,
     expiry_ms: i64,
 ) -> io::Result<Option<ProducerState>> {
-    let contents = read(fs, &dir.join(paths::PRODUCER_STATE), expiry_ms)?;
-    let contents = contents.filter(|contents| contents.header.end == base);
+    let contents = read(fs, &dir.join(paths::PRODUCER_STATE), expiry_ms)?
+        .filter(|contents| contents.header.end == base);
     Ok(contents.map(|contents| contents.dedupe))
 }
 
@@ -71,7 +71,10 @@ pub(super) fn recover(
         .next()
         .filter(|last| last.end.is_none() && last.held);
     let follows_held = newest_first.next().is_some_and(|before| before.held);
-    let Some(active) = active.filter(|_| spec.has_tiered() && !follows_held) else {
+    if !spec.has_tiered() || follows_held {
+        return Ok(None);
+    }
+    let Some(active) = active else {
         return Ok(None);
     };
 
@@ -108,7 +111,7 @@ fn of_leftover_index(
     let Some(newest) = names.filter(is_earlier_index).max() else {
         return Ok(None);
     };
-    let contents = read(fs, &dir.join(newest), expiry_ms)?;
-    let contents = contents.filter(|contents| contents.header.end == base);
+    let contents =
+        read(fs, &dir.join(newest), expiry_ms)?.filter(|contents| contents.header.end == base);
     Ok(contents.map(|contents| contents.dedupe))
 }

@@ -88,8 +88,11 @@ pub(super) fn scan_past_corruption(
 
         let candidates = stated_end.into_iter().chain(start + 1..limit);
         let sound = first_sound(&mut reader, options.rule, scanned.next, candidates, synced)?;
-        let at_synced = Some((synced.position, synced.offset));
-        let at_synced = at_synced.filter(|_| !is_short && scanned.next < synced.offset);
+        let at_synced = if !is_short && scanned.next < synced.offset {
+            Some((synced.position, synced.offset))
+        } else {
+            None
+        };
         let Some((position, next)) = sound.or(at_synced) else {
             return Ok((scanned, is_short));
         };

@@ -72,8 +72,7 @@ pub(crate) fn rebuild_index(
     before: &[SegmentSpec],
 ) -> Result<bool, LogError> {
     let spec = segment.spec();
-    let dir = segment.path.parent();
-    let dir = dir.unwrap_or(&segment.path);
+    let dir = segment.path.parent().unwrap_or(&segment.path);
     if decoded(options, dir, &spec)?.is_some() {
         return Ok(false);
     }
@@ -280,8 +279,10 @@ fn rebuild(
 
     let point = last_point(options, dir, spec)?;
     let synced_bytes = point.as_ref().map_or(0, |point| point.header.bytes);
-    let whole_point = point.as_ref().map(|point| point.header);
-    let whole_point = whole_point.filter(|header| Some(header.end) == spec.end);
+    let whole_point = point
+        .as_ref()
+        .map(|point| point.header)
+        .filter(|header| Some(header.end) == spec.end);
     let created_wall_ms = sealed
         .or(whole_point)
         .map_or(options.wall_ms, |header| header.created_wall_ms);

@@ -45,7 +45,11 @@ impl SegmentIndex {
             u64::from(last.position) < header.bytes
                 && header.base.plus(i64::from(last.offset)) < header.end
         });
-        let chunks = contents.digest.chunks().filter(|_| is_inside)?;
+        if !is_inside {
+            return None;
+        }
+
+        let chunks = contents.digest.chunks()?;
         Some(Self {
             header,
             index,

@@ -342,8 +342,9 @@ impl Segment {
         }
 
         let bytes = self.state.read().bytes;
-        let open = files.get(self, bytes);
-        let open = open.map_err(|error| io_error(&error, self, range.start, range.end))?;
+        let open = files
+            .get(self, bytes)
+            .map_err(|error| io_error(&error, self, range.start, range.end))?;
         self.aborted_in(&open.index, range)
     }
 

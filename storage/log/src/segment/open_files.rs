@@ -134,9 +134,16 @@ impl Files {
         let index = Arc::new(index);
 
         let is_compacted = segment.rule.compacted_from.is_some();
-        let checks = chunks
-            .filter(|_| is_compacted)
-            .map(|chunks| Checks::new(file.clone(), limit, chunks, Some(index.clone())));
+        let checks = match chunks {
+            Some(chunks) if is_compacted => Some(Checks::new(
+                file.clone(),
+                limit,
+                chunks,
+                Some(index.clone()),
+            )),
+            _ => None,
+        };
+
         let open = Arc::new(OpenSegment {
             file,
             checks,

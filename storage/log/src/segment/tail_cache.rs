@@ -193,7 +193,10 @@ impl ShardCache {
         };
 
         let before = self.bytes;
-        while (self.queue.front()).is_some_and(|oldest| is_surplus(self.bytes, oldest))
+        while self
+            .queue
+            .front()
+            .is_some_and(|oldest| is_surplus(self.bytes, oldest))
             && let Some(oldest) = self.queue.pop_front()
         {
             self.bytes -= oldest.bytes;

@@ -122,8 +122,11 @@ impl<V> RangeCache<V> {
         let state = self.state.lock();
         let mut before = state.entries.range((scope, i64::MIN)..=(scope, at));
         let start = before.next_back().map_or(i64::MIN, |((_, end), _)| *end);
-        let after = state.entries.range(above((scope, at))).next();
-        let after = after.filter(|((found, _), _)| *found == scope);
+        let after = state
+            .entries
+            .range(above((scope, at)))
+            .next()
+            .filter(|((found, _), _)| *found == scope);
         start..after.map_or(i64::MAX, |(_, entry)| entry.start)
     }
 
@@ -160,9 +163,12 @@ impl<V> RangeCache<V> {
         let mut expired = Vec::new();
         let mut state = self.state.lock();
         state.now = now;
-        let entries = state.entries.iter();
-        let idle = entries.filter(|(_, entry)| now.saturating_sub(entry.used_at) > self.idle_max);
-        let idle: Vec<Key> = idle.map(|(key, _)| *key).collect();
+        let idle: Vec<Key> = state
+            .entries
+            .iter()
+            .filter(|(_, entry)| now.saturating_sub(entry.used_at) > self.idle_max)
+            .map(|(key, _)| *key)
+            .collect();
         expired.extend(idle.iter().filter_map(|key| state.remove(key)));
         state.make_room(0, &mut expired);
         self.report_size(&mut state);

@@ -119,7 +119,11 @@ impl Selection {
             return batch.header.next_offset();
         }
 
-        if (self.open.as_ref()).is_some_and(|open| open.original.header != batch.header) {
+        if self
+            .open
+            .as_ref()
+            .is_some_and(|open| open.original.header != batch.header)
+        {
             self.close();
         }
         let open = self.open.get_or_insert_with(|| {

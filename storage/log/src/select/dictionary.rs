@@ -192,10 +192,15 @@ impl Directory {
     }
 
     pub(crate) fn size_bytes(&self) -> usize {
-        let blocks = self.runs.iter().flat_map(|run| &run.blocks);
-        let blocks = blocks.map(|block| size_of::<Block>() + block.first_label.len());
-        let runs = self.runs.iter();
-        let unlabelled = runs.map(|run| size_of_val(run.coverage.unlabelled.as_slice()));
+        let blocks = self
+            .runs
+            .iter()
+            .flat_map(|run| &run.blocks)
+            .map(|block| size_of::<Block>() + block.first_label.len());
+        let unlabelled = self
+            .runs
+            .iter()
+            .map(|run| size_of_val(run.coverage.unlabelled.as_slice()));
         size_of_val(self.runs.as_slice()) + blocks.sum::<usize>() + unlabelled.sum::<usize>()
     }
 }

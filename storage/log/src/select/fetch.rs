@@ -111,7 +111,9 @@ impl<'a> Fetch<'a> {
             };
 
             let is_hidden = self.source.hides_aborted() && batch.is_aborted == Some(true);
-            if let Some(record) = batch.record(offset).filter(|_| !is_hidden) {
+            if let Some(record) = batch.record(offset)
+                && !is_hidden
+            {
                 let bytes = self.selection.size_bytes() + BATCH_HEADER_BYTES + record.len();
                 let is_first = self.read.at_least_one_batch && !self.has_records();
                 if bytes > self.read.bytes_max && !is_first {
@@ -217,7 +219,9 @@ impl<'a> Fetch<'a> {
         selector.metrics.unpacked_records.inc_by(records);
 
         let range = offset.min(header.base_offset).0..header.next_offset().0;
-        (selector.batches).insert(scope, range, batch.clone(), batch.size_bytes());
+        selector
+            .batches
+            .insert(scope, range, batch.clone(), batch.size_bytes());
         charge_work(batch.size_bytes()).await;
         Ok(batch)
     }

@@ -161,8 +161,11 @@ impl Selector {
         let hits = (!is_dense && search.target().is_none()).then(|| {
             search.found.sort_unstable();
             search.found.dedup();
-            let postings = search.found.iter();
-            postings.map(|posting| coverage.offset(*posting)).collect()
+            search
+                .found
+                .iter()
+                .map(|posting| coverage.offset(*posting))
+                .collect()
         });
 
         let plan = Arc::new(Plan {

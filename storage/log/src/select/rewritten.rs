@@ -47,7 +47,10 @@ pub(super) fn read(files: &Files, segment: &Segment, offsets: &[Offset]) -> Opti
             let following = if found.after == limit {
                 segment.end()
             } else {
-                (unchecked.header(found.after)?.ok()).map(|next| next.base_offset)
+                unchecked
+                    .header(found.after)?
+                    .ok()
+                    .map(|next| next.base_offset)
             };
             if following == Some(found.header.next_offset()) {
                 return Ok(Some(found));

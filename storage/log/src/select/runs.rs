@@ -135,7 +135,9 @@ impl Selector {
         let Scanner {
             builder, indexer, ..
         } = scanner;
-        (self.metrics.indexed_records).inc_by(u64::from(builder.records()));
+        self.metrics
+            .indexed_records
+            .inc_by(u64::from(builder.records()));
         let is_light = builder.decoded_bytes() <= LIGHT_BYTES;
         let finish = move || (builder.finish(&*indexer), indexer);
         let (run, indexer) = self.work(is_light, finish).await?;
@@ -219,7 +221,8 @@ impl Selector {
         for batch in batches {
             let range = batch.header.base_offset.0..batch.header.next_offset().0;
             let bytes = batch.size_bytes();
-            (self.scanned).insert(view.scope(0), range, Arc::new(batch), bytes);
+            self.scanned
+                .insert(view.scope(0), range, Arc::new(batch), bytes);
         }
         // Scans of other segments may have counted on the same room.
         self.scanned.leave_free(self.runs.bytes());
@@ -264,7 +267,8 @@ impl Selector {
             self.runs.remove(scope, end.0);
         }
         let Range { start, end } = run.coverage.offsets;
-        (self.runs).insert(scope, start.0..end.0, run.clone(), run.size_bytes());
+        self.runs
+            .insert(scope, start.0..end.0, run.clone(), run.size_bytes());
         self.scanned.leave_free(self.runs.bytes());
         Ok(run)
     }

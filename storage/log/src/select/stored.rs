@@ -44,7 +44,8 @@ impl Selector {
             return Ok(self.reject(view, scope, "corrupt directory"));
         };
 
-        (self.directories).insert(scope, 0..1, directory.clone(), directory.size_bytes());
+        self.directories
+            .insert(scope, 0..1, directory.clone(), directory.size_bytes());
         Ok(directory)
     }
 
@@ -97,7 +98,8 @@ impl Selector {
         };
 
         let range = block.range.start as i64..block.range.end as i64;
-        (self.blocks).insert(scope, range, table.clone(), table.size_bytes());
+        self.blocks
+            .insert(scope, range, table.clone(), table.size_bytes());
         Ok(Some(table))
     }
 

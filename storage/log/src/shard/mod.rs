@@ -241,12 +241,14 @@ impl ShardCore {
     }
 
     fn next_deadline(&self) -> Option<Duration> {
+        let linger_deadline = match self.linger.deadline() {
+            Some(deadline) if self.awaits_journal_round() => Some(deadline),
+            _ => None,
+        };
         let deadlines = [
             self.syncs.next_deadline(),
             self.intervals.next_deadline(),
-            self.linger
-                .deadline()
-                .filter(|_| self.awaits_journal_round()),
+            linger_deadline,
             self.checkpoint_due,
             self.space.next_check(),
         ];

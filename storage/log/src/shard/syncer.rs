@@ -141,7 +141,9 @@ pub(crate) fn start(env: &Env, health: &Arc<Health>, jobs: Vec<SyncJob>) -> Roun
                     .map(|job| {
                         let result = sync(&*job.file);
                         health.activity.syncs.end();
-                        if let Some(from) = job.let_go_from.filter(|_| result.is_ok()) {
+                        if let Some(from) = job.let_go_from
+                            && result.is_ok()
+                        {
                             job.file.let_go(from, job.mark.position - from);
                         }
                         SyncDone { job, result }

@@ -119,8 +119,9 @@ fn by_parity<'a>(
         bytes: block.bytes,
     };
 
-    let changed = (block.position..).zip(corrupted.iter().zip(&restored.bytes));
-    let mut changed = changed.filter(|(_, (is, was))| is != was);
+    let mut changed = (block.position..)
+        .zip(corrupted.iter().zip(&restored.bytes))
+        .filter(|(_, (is, was))| is != was);
     let Some((first, _)) = changed.next() else {
         return Ok(None);
     };

@@ -115,8 +115,11 @@ impl Checker<'_> {
                 self.found(Finding::new(&path, problem).of(base, end));
             }
 
-            let mut next = links.iter().skip(number + 1).map(|next| next.files);
-            let next = next.find(|next| next.base > base);
+            let next = links
+                .iter()
+                .skip(number + 1)
+                .map(|next| next.files)
+                .find(|next| next.base > base);
             // An unreadable segment is already reported, and may reach up to the next segment.
             let own_end = link.end.or(next.map(|next| next.base));
             let own = (link.files, own_end.unwrap_or(base));
@@ -197,7 +200,9 @@ impl Checker<'_> {
             }
         }
 
-        if let Some(point) = missing.filter(|_| !is_named) {
+        if let Some(point) = missing
+            && !is_named
+        {
             self.missing
                 .push((partition.id, partition.path.clone(), point));
         }

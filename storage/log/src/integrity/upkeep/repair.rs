@@ -245,8 +245,12 @@ impl SealedFile {
 
         let header = &contents.header;
         let is_ours = header.segment == segment.id && header.bytes == segment.state.read().bytes;
-        let chunks = contents.digest.chunks().filter(|_| is_ours);
-        let (Some(chunks), Ok(parity)) = (chunks, index_file::parity(&index)) else {
+        if !is_ours {
+            return Ok(None);
+        }
+
+        let (Some(chunks), Ok(parity)) = (contents.digest.chunks(), index_file::parity(&index))
+        else {
             return Ok(None);
         };
 

@@ -121,8 +121,11 @@ fn entries(saved: &CheckpointContents) -> Vec<u8> {
         let topic = TopicId(Uuid::nil());
         Some((PartitionId { topic, index }, IN_USE))
     });
-    let points = saved.maybe_left.iter().chain(&saved.points);
-    let points = points.map(|(id, point)| (*id, *point));
+    let points = saved
+        .maybe_left
+        .iter()
+        .chain(&saved.points)
+        .map(|(id, point)| (*id, *point));
     for (id, point) in rings.chain(points) {
         put_entry(&mut out, id, point);
     }

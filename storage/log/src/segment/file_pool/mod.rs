@@ -170,9 +170,12 @@ impl Pool {
         let candidates: Vec<Arc<Pooled>> = {
             let files = self.files.lock();
             let hand = self.hand.load(Ordering::Relaxed);
-            let next = files.range(hand..).chain(files.range(..hand));
-            let next = next.take(CANDIDATES_MAX);
-            next.filter_map(|(_, file)| file.upgrade()).collect()
+            files
+                .range(hand..)
+                .chain(files.range(..hand))
+                .take(CANDIDATES_MAX)
+                .filter_map(|(_, file)| file.upgrade())
+                .collect()
         };
 
         let mut cheapest: Option<(CloseCost, &Arc<Pooled>)> = None;
@@ -301,7 +304,9 @@ impl Pooled {
         let _one = self.syncing.lock();
         let (file, changes) = {
             let state = self.state.lock();
-            if let Some(kind) = state.failed.filter(|_| !planted(Bug::RetriedSync)) {
+            if let Some(kind) = state.failed
+                && !planted(Bug::RetriedSync)
+            {
                 return Err(kind.into());
             }
             match state.open_file() {

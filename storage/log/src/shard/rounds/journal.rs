@@ -143,7 +143,11 @@ impl Shard {
     /// Returns the round that records the pending cuts, or a round that makes room for that record.
     fn cut_round(&mut self) -> Option<Round> {
         let cuts = &mut self.core.syncs.cuts;
-        let journal = self.core.journal.as_mut().filter(|_| !cuts.is_empty())?;
+        if cuts.is_empty() {
+            return None;
+        }
+        let journal = self.core.journal.as_mut()?;
+
         let count = cuts.len().min(ENTRIES_MAX);
         let mut notes = Vec::new();
         let place = match journal.place(count, 0) {

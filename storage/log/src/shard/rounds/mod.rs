@@ -200,12 +200,10 @@ impl Shard {
     // === room in the journal ===
 
     fn start_trim(&mut self) {
-        let Some(journal) = self
-            .core
-            .journal
-            .as_mut()
-            .filter(|_| self.rounds.trim.is_none())
-        else {
+        if self.rounds.trim.is_some() {
+            return;
+        }
+        let Some(journal) = &mut self.core.journal else {
             return;
         };
 

@@ -158,7 +158,10 @@ impl Writer {
     /// Repeats the truncation that [`Self::cut_back`] could not do. Returns true if the partition
     /// takes appends again. The rest of the failed write is already undone.
     pub(crate) fn retry_truncation(&mut self, core: &ShardCore) -> bool {
-        let Some(active) = self.active.as_ref().filter(|_| self.awaits_truncation) else {
+        if !self.awaits_truncation {
+            return false;
+        }
+        let Some(active) = &self.active else {
             return false;
         };
         if core.health.has_failed() || active.file.set_len(active.position).is_err() {
@@ -174,7 +177,10 @@ impl Writer {
     /// Adds the transactions that were just aborted to the index, before the ends move.
     fn index_aborted(&mut self, core: &mut ShardCore) {
         let aborted = std::mem::take(&mut self.staged.aborted);
-        let Some(active) = self.active.as_ref().filter(|_| !aborted.is_empty()) else {
+        if aborted.is_empty() {
+            return;
+        }
+        let Some(active) = &self.active else {
             return;
         };
 
@@ -308,8 +314,10 @@ impl Writer {
 
     /// Requests a roll if the segment is large or old enough.
     fn request_roll(&mut self, core: &mut ShardCore) {
-        let asks = !self.roll_requested && matches!(self.role, Role::Leader(_));
-        let Some(active) = self.active.as_ref().filter(|_| asks) else {
+        if self.roll_requested || !matches!(self.role, Role::Leader(_)) {
+            return;
+        }
+        let Some(active) = &self.active else {
             return;
         };
 
@@ -339,8 +347,11 @@ impl Writer {
 
     /// Asks the owner for a roll, once per segment. Returns true if the owner has been asked.
     pub(super) fn want_roll(&mut self, core: &mut ShardCore, reason: RollReason) -> bool {
-        let Some(active) = self.active.as_ref().filter(|_| !self.roll_requested) else {
-            return self.roll_requested;
+        if self.roll_requested {
+            return true;
+        }
+        let Some(active) = &self.active else {
+            return false;
         };
 
         self.roll_requested = core.send_event(LogEvent::RollWanted {

@@ -147,14 +147,16 @@ impl Writer {
         if let Some(error) = self.rejection(core) {
             return Err(error);
         }
-        let active = self.active.as_ref();
-        let active = active.ok_or(PartitionError::NoActiveSegment)?;
+        let active = self
+            .active
+            .as_ref()
+            .ok_or(PartitionError::NoActiveSegment)?;
         if end <= active.next {
             return Ok(());
         }
 
-        let batch = RetainedBatch::spanning(active.next..end, active.segment.epoch);
-        let batch = batch.ok_or(PartitionError::Io(io::ErrorKind::InvalidInput))?;
+        let batch = RetainedBatch::spanning(active.next..end, active.segment.epoch)
+            .ok_or(PartitionError::Io(io::ErrorKind::InvalidInput))?;
         let header = BatchHeader::parse(&batch).expect("the batch was just built");
         self.push_batch(core, batch, header);
         if self.commit(core) == 0 {

@@ -89,8 +89,8 @@ impl Writer {
         let room = core.kept_bytes + bytes <= bytes_max;
         match &mut self.kept {
             Some(kept) if room && kept.bytes + bytes < ENTRY_PAYLOAD_BYTES_MAX => {
-                let batches = self.staged.batches.iter();
-                kept.batches.extend(batches.map(|(_, batch)| retain(batch)));
+                kept.batches
+                    .extend(self.staged.batches.iter().map(|(_, batch)| retain(batch)));
                 kept.bytes += bytes;
                 core.kept_bytes += bytes;
             }
@@ -335,8 +335,10 @@ impl Writer {
     }
 
     pub(crate) fn trimmed(&mut self, core: &mut ShardCore, mark: &SyncMark) {
-        let active = self.active.as_mut();
-        let active = active.filter(|active| active.segment.id == mark.segment);
+        let active = self
+            .active
+            .as_mut()
+            .filter(|active| active.segment.id == mark.segment);
         if let Some(before) = active.and_then(|active| active.journaled_before.take())
             && let Some(journal) = &mut core.journal
         {

@@ -269,8 +269,9 @@ impl Writer {
     fn staged_end(&self) -> Offset {
         let written = self.active.as_ref().map(|active| active.next);
         let batches = self.staged.batches.last().map(|(h, _)| h.next_offset());
-        let open = &self.staged.open;
-        let open = open
+        let open = self
+            .staged
+            .open
             .as_ref()
             .map(|open| open.base.plus(open.builder.len() as i64));
         open.or(batches)

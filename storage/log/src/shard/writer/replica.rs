@@ -313,8 +313,11 @@ impl Writer {
         let leads = self.role == Role::Leader(Commit::External);
         // An empty segment leaves no index file that would have the state.
         let keeps = leads || (self.is_at_base() && self.base_producer_state.is_some());
-        self.base_producer_state =
-            Some(producer_state).filter(|_| keeps && !self.needs_producer_state());
+        self.base_producer_state = if keeps && !self.needs_producer_state() {
+            Some(producer_state)
+        } else {
+            None
+        };
     }
 
     /// Returns a snapshot of the active segment, whether synced or not.

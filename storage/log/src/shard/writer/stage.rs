@@ -110,8 +110,10 @@ impl Writer {
     /// append.
     fn is_full_for(&mut self, core: &mut ShardCore, message: &AppendMessage) -> bool {
         // The leader decides where a follower's segments end.
-        let leads = matches!(self.role, Role::Leader(_));
-        let Some(active) = self.active.as_ref().filter(|_| leads) else {
+        if !matches!(self.role, Role::Leader(_)) {
+            return false;
+        }
+        let Some(active) = &self.active else {
             return false;
         };
 

@@ -98,8 +98,9 @@ impl Dumper<'_> {
 
     fn ring_record(&mut self, record: &Record) -> io::Result<()> {
         let only = self.options.partition;
-        let pieces = record.pieces.iter();
-        let shown: Vec<_> = pieces
+        let shown: Vec<_> = record
+            .pieces
+            .iter()
             .filter(|piece| only.is_none_or(|id| id == piece.entry.partition))
             .collect();
         if only.is_some() && shown.is_empty() {
