@@ -296,6 +296,7 @@ fn scan_batch(
         is_mqtt,
     };
     let is_presence = topic_of.is_presence();
+
     let bytes_max = scan.core.config.storage.decompressed_batch_bytes_max;
     let opened = records(bytes, bytes_max).ok()?;
     let key_prefix = topic_of.key_prefix(prefix);
@@ -312,6 +313,7 @@ fn scan_batch(
             counts.skipped += 1;
             continue;
         }
+
         let scanned = Scanned {
             topic,
             offset: record.offset,
@@ -328,6 +330,7 @@ fn scan_batch(
             return Some(ControlFlow::Break(()));
         }
     }
+
     if is_packed(header) {
         counts.unpacked += opened.body_bytes();
     }

@@ -216,6 +216,7 @@ impl Delayed {
                 (total_bytes + bytes > config.delayed_bytes_max).then_some(RejectReason::Bytes)
             }
         };
+
         // Lock `accepted` before reading the totals. A message enters its table before it is
         // settled, so no message is missed.
         let mut accepted = self.accepted.lock();
@@ -234,6 +235,7 @@ impl Delayed {
             let reason = "delayed messages in flight may reach a limit of mqtt.delayed.max.*";
             return Err(PublishError::Transient(reason.to_owned()));
         }
+
         let last = accepted.last_number;
         let number = last.map_or_else(|| env.random_u64() >> 1, |last| last + 1);
         accepted.last_number = Some(number);

@@ -51,6 +51,7 @@ async fn open(core: &Arc<Core>) -> InternalTopic {
             }
             continue;
         }
+
         // Older releases allow clients to create a topic of this name.
         let is_taken = (core.image().topic(DELAYED_TOPIC)).is_some_and(|topic| !topic.internal);
         if is_taken && !std::mem::replace(&mut is_logged, true) {
@@ -60,6 +61,7 @@ async fn open(core: &Arc<Core>) -> InternalTopic {
                 "delayed publishes are unavailable until this topic, which a client created, is deleted"
             );
         }
+
         if let Err(error) = InternalTopic::open(core, DELAYED_TOPIC, DELAYED_PARTITIONS).await {
             tracing::warn!(topic = DELAYED_TOPIC, %error, "failed to create internal topic; retrying");
         }
@@ -95,6 +97,7 @@ impl Delayed {
             Box::pin(follower.run())
         });
         let followers = futures_util::future::join_all(followers);
+
         let ready = async {
             let loaded = async {
                 for slot in &self.slots {
@@ -174,6 +177,7 @@ impl PartitionFollower<'_> {
                 Err(_) => core.env.sleep(END_PAUSE).await,
             }
         };
+
         let table = Arc::new(Mutex::new(DelayedTable::default()));
         let mut each = |record: ReplayRecord<'_>| self.apply(&table, &record);
         let reached = |offset: Offset| {
@@ -183,6 +187,7 @@ impl PartitionFollower<'_> {
                 slot.applied.send_replace(Some(offset));
             }
         };
+
         let publish = async {
             let Some(since) = led else {
                 return std::future::pending().await;
@@ -193,6 +198,7 @@ impl PartitionFollower<'_> {
             *slot.term.lock() = Some(term.clone());
             term.run(self.publisher).await;
         };
+
         tokio::select! {
             biased;
             () = self.topic.follow(self.index, &mut each, &reached) => {}

@@ -147,6 +147,7 @@ impl Delayed {
         let each = each.flat_map(|slot| slot.read(|table| table.page(after, count)));
         let mut found: Vec<_> = each.collect();
         found.sort_unstable_by_key(|(id, _)| *id);
+
         let first = found.into_iter().take(count);
         first
             .filter_map(|(id, value)| Some((id, Envelope::decode(&value)?)))

@@ -135,6 +135,7 @@ impl Envelope {
         if let Some(accepted_ms) = self.accepted_ms {
             writer.i64(accepted_ms);
         }
+
         writer.text(&publish.topic).bytes(&publish.payload);
         let retain = if publish.retain { RETAIN_BIT } else { 0 };
         let empty_message = if publish.payload.is_empty() && !self.empty_is_tombstone {
@@ -144,6 +145,7 @@ impl Envelope {
         };
         writer.u8(publish.qos as u8).u8(retain | empty_message);
         publish.properties.write(&mut writer);
+
         writer.text(&self.client_id).text(&self.address.to_string());
         writer.optional(self.note.as_ref(), |writer, note| {
             writer.bytes(&note.encode());
@@ -163,6 +165,7 @@ impl Envelope {
             VERSION_ACCEPTED => Some(reader.i64()?),
             _ => return None,
         };
+
         let topic = reader.text()?.to_owned();
         let payload = value.slice_ref(reader.bytes()?);
         let qos = QoS::read(&mut reader)?;
@@ -170,6 +173,7 @@ impl Envelope {
         if flags & !(RETAIN_BIT | EMPTY_MESSAGE_BIT) != 0 {
             return None;
         }
+
         Some(Self {
             accepted_ms,
             empty_is_tombstone: payload.is_empty() && flags & EMPTY_MESSAGE_BIT == 0,

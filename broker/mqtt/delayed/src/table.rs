@@ -92,6 +92,7 @@ impl DelayedTable {
     fn insert(&mut self, id: Id, value: Bytes, time: &Timeline) -> Option<()> {
         let envelope = Envelope::decode(&value)?;
         let lane = Lane::of(&envelope.publish.topic);
+
         let mut due_ms = envelope.due_ms(id, time);
         let topic = murmur2(envelope.publish.topic.as_bytes()).cast_unsigned();
         let series = (envelope.accepted_ms)
@@ -102,6 +103,7 @@ impl DelayedTable {
             *last_due_ms = due_ms;
             *count += 1;
         }
+
         let place = self.next_place;
         self.next_place += 1;
         self.bytes += value.len();
@@ -133,6 +135,7 @@ impl DelayedTable {
         else {
             return;
         };
+
         self.bytes -= value.len();
         if let Some(series) = series
             && let Some((count, _)) = self.series.get_mut(&series)
@@ -142,6 +145,7 @@ impl DelayedTable {
                 self.series.remove(&series);
             }
         }
+
         let ids = self.lanes.entry(lane).or_default();
         ids.remove(&(due_ms, place));
         if ids.is_empty() {
@@ -193,6 +197,7 @@ impl DelayedTable {
                 return (left, Some(intent.clone()));
             }
         }
+
         let ids = self.lanes.get(&lane).into_iter().flatten();
         let due = ids
             .take_while(|((due_ms, _), _)| *due_ms <= now_ms)
@@ -211,6 +216,7 @@ impl DelayedTable {
                 break;
             }
         }
+
         (round, None)
     }
 }

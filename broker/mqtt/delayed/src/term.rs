@@ -81,6 +81,7 @@ impl Term {
             applied.borrow_and_update();
             let time = env.timeline();
             self.table.lock().follow_steps(&time);
+
             let now_ms = time.now_ms();
             let deadlines = self.table.lock().deadlines();
             let mut sleep_ms = None;
@@ -91,6 +92,7 @@ impl Term {
                     rounds.push(Box::pin(self.round(publisher, lane)));
                 }
             }
+
             let sleep = env.sleep(Duration::from_millis(sleep_ms.unwrap_or(0).unsigned_abs()));
             tokio::select! {
                 biased;

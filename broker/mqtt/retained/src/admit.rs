@@ -156,6 +156,7 @@ impl Retained {
             return Ok(None);
         }
         self.store.check(self.store.index_of(&publish.topic))?;
+
         let mut setting = None;
         let mut clearing = None;
         if publish.payload.is_empty() {
@@ -170,6 +171,7 @@ impl Retained {
             }
             setting = self.reserve(&topics, 0).await.pop().flatten();
         }
+
         if setting.is_some() || clearing.is_some() {
             return Ok(Some(Candidate {
                 bytes: publish.topic.len() + publish.payload.len(),
@@ -179,6 +181,7 @@ impl Retained {
                 turn: None,
             }));
         }
+
         if may_be_rejected {
             return Err(Rejection::Quota.into());
         }
@@ -209,6 +212,7 @@ impl Retained {
         if !self.surely_fit(topics, limit) {
             Box::pin(self.settle_claims()).await;
         }
+
         let claims = &mut self.admitted.claims.lock().by_topic;
         let index = self.index.read();
         let (stored, memory_bytes) = self.usage(&index);
@@ -222,6 +226,7 @@ impl Retained {
                     .count();
         }
         let has_memory = memory_bytes < RETAINED_INDEX_BYTES_MAX;
+
         let reserve = |topic: &&str| {
             if !index.contains(topic) && !claims.contains_key(*topic) {
                 if taken >= limit || !has_memory {

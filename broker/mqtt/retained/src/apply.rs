@@ -71,6 +71,7 @@ impl Retained {
             self.messages.set(self.count() as i64);
             self.store.set_applied(index, end);
         };
+
         let mut count = 0_usize;
         let mut each = |record: ReplayRecord<'_>| {
             if self.apply(&record).is_none() {
@@ -86,6 +87,7 @@ impl Retained {
                 reached(record.offset);
             }
         };
+
         // Corruption that no other node can repair fails only this partition.
         let loaded = if topic.can_load(index) {
             topic.load(index, &mut each).await
@@ -95,6 +97,7 @@ impl Retained {
         let Some(from) = loaded else {
             return self.store.mark_failed(index);
         };
+
         drop(loading);
         topic.follow_from((index, from), &mut each, &reached).await;
     }
@@ -213,6 +216,7 @@ impl Retained {
             let unknown = topics.filter(|id| image.topic_by_id(*id).is_none());
             (unknown.collect(), as_of)
         };
+
         let is_confirmed = unknown.is_subset(&self.deleted_topics.lock().ids);
         if !is_confirmed {
             if !self.has_fresh_metadata().await {
@@ -221,6 +225,7 @@ impl Retained {
             let image = self.core.image();
             unknown.retain(|id| image.topic_by_id(*id).is_none());
         }
+
         let ids = unknown.clone();
         *self.deleted_topics.lock() = DeletedTopics { ids, as_of };
         unknown
@@ -245,6 +250,7 @@ impl Retained {
         if topics.is_empty() {
             return true;
         }
+
         let derived = async {
             let mut is_complete = true;
             for topic in &topics {
@@ -263,6 +269,7 @@ impl Retained {
                 "failed to wait for retained messages to be stored; a new subscription may get some late"
             );
         }
+
         self.store.reach_all(self.indexes_of(filters)).await && is_derived
     }
 
@@ -302,6 +309,7 @@ impl Retained {
         if in_sync.is_some_and(|reader| progress.borrow().stable >= reader.ends().log_end) {
             return true;
         }
+
         let Ok(ends) = self.core.leader_ends(id).await else {
             return false;
         };

@@ -48,6 +48,7 @@ pub(super) fn certificate_of(
     let user = birth.view.user().filter(|_| level >= FeatureLevel::V6);
     let client_id = birth.view.publisher().filter(|_| user.is_some());
     let publisher = Arc::<str>::from(String::from_utf8_lossy(client_id.unwrap_or_default()));
+
     let mut message = birth.message("");
     message.topic = sparkplug::certificate_of(birth.topic);
     message.qos = QoS::AtMostOnce;
@@ -57,6 +58,7 @@ pub(super) fn certificate_of(
         author.login_rights = birth.view.login_rights().map(Arc::new);
         Box::new(author)
     });
+
     RetainedEntry {
         topic: message.topic.as_str().into(),
         message: Arc::new(message),
@@ -160,6 +162,7 @@ impl Retained {
             if !config.sparkplug_certificates {
                 entry = Entry::deletion(entry.place);
             }
+
             let index = self.index.read();
             let mut present = index.get(topic).map(|slot| slot.place);
             // A scan after a crash must not attach a kept certificate to its removed user again.
@@ -168,6 +171,7 @@ impl Retained {
             if is_stored || self.store.check(store_index).is_err() {
                 continue;
             }
+
             let of_client = present.take_if(|known| {
                 !known.is_certificate
                     && !entry.is_deletion()
@@ -181,6 +185,7 @@ impl Retained {
             } else if index.latest(topic).is_some_and(is_superseded) {
                 continue;
             }
+
             if !is_present && !entry.is_deletion() {
                 if count >= config.sparkplug_certificates_max {
                     self.drops.record(Dropped::RetainedLimit, "", 1, topic);
@@ -190,6 +195,7 @@ impl Retained {
             }
             writes.push(store_index, entry.records(topic));
         }
+
         self.write_and_apply(writes).await
     }
 }

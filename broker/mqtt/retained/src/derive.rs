@@ -230,11 +230,13 @@ impl Retained {
         if source.owes_mark() {
             Box::pin(self.write_first_mark(source, partition)).await?;
         }
+
         let topic = self.core.image().topic_by_id(source.id.topic).cloned();
         let last_values = topic.filter(|topic| self.retains_last_values(topic));
         let unscanned = source.unscanned(&self.core, partition);
         let follows = last_values.is_some() || unscanned.is_some();
         let _subscription = follows.then(|| partition.subscribe(&source.wake));
+
         let mut has_worked = false;
         if let Some(from) = unscanned.filter(|from| *from < partition.ends().committed_end) {
             let (mut latest, next) = self.read_latest(partition, Pass::Flagged, from).await?;
@@ -251,6 +253,7 @@ impl Retained {
             }
             has_worked = true;
         }
+
         let is_urgent = last_values.is_some() || deferred.is_over_budget();
         if source.are_deferred_due(is_urgent) {
             let latest = deferred.latest().clone();
@@ -261,12 +264,14 @@ impl Retained {
                 self.store.wait_for(written).await;
             }
         }
+
         if let Some(topic) = &last_values {
             has_worked |= self.derive_last_values(source, partition, topic).await?;
         }
         if let Some(at) = source.take_due_mark() {
             self.write_mark(source, at).await?;
         }
+
         if has_worked {
             tokio::task::yield_now().await
         } else {
@@ -343,6 +348,7 @@ impl Retained {
                 "skipped corrupt records; retained messages among them are lost"
             );
         }
+
         pass.narrow(&mut chunk);
         let mut births = Births::new();
         let collected = self.collect(id, pass, &chunk, from, &mut births);
@@ -394,6 +400,7 @@ impl Retained {
         let Some(topic) = image.topic_by_id(id.topic) else {
             return (latest, next);
         };
+
         let how = Scan {
             partition: id,
             core: &self.core,
@@ -413,6 +420,7 @@ impl Retained {
             if !is_retained && !is_birth {
                 return ControlFlow::Continue(());
             }
+
             let is_produced = scanned.view.publisher().is_none();
             if is_produced && mapping::is_misrouted(&image, scanned.topic, &topic.name) {
                 return ControlFlow::Continue(());
@@ -421,6 +429,7 @@ impl Retained {
                 next = scanned.offset;
                 return ControlFlow::Break(());
             }
+
             if is_birth {
                 let certificate = certificate_of(id, scanned, image.feature_level);
                 bytes += certificate.message.queued_bytes();
@@ -429,6 +438,7 @@ impl Retained {
             if !is_retained {
                 return ControlFlow::Continue(());
             }
+
             let mut derived = self.derived(topic, id, scanned);
             let earlier = latest.get(scanned.topic);
             derived.is_deferrable &= earlier.is_none_or(|earlier| earlier.is_deferrable);
@@ -436,6 +446,7 @@ impl Retained {
             latest.insert(scanned.topic.to_owned(), derived);
             ControlFlow::Continue(())
         });
+
         if skipped > 0 {
             self.drops
                 .record(Dropped::RoutedElsewhere, "", skipped, &topic.name);
@@ -453,6 +464,7 @@ impl Retained {
             timestamp: scanned.timestamp.min(now).max(TimestampMs::NONE),
             is_certificate: false,
         };
+
         let message = scanned.message("");
         let is_admitted = message.retain || topic.is_presence();
         let is_too_large = message.payload.len() > self.core.config.mqtt.retained_bytes_max
@@ -475,6 +487,7 @@ impl Retained {
                 login_rights: scanned.view.login_rights().map(Arc::new),
             }
         };
+
         Derived {
             place,
             records: entry.records(scanned.topic),
@@ -504,6 +517,7 @@ impl Retained {
             (is_rival && !known.is_certificate).then(|| (topic.clone(), known))
         };
         let rivals: Vec<(String, Place)> = latest.iter().filter_map(rival).collect();
+
         let is_gone = |known: &Place| {
             is_foreign(known)
                 && self
@@ -518,6 +532,7 @@ impl Retained {
         if needs_metadata && !self.has_fresh_metadata().await {
             return Err(unavailable(&self.core, id, &"the metadata is unavailable"));
         }
+
         let image = self.core.image();
         let name = image.topic_by_id(id.topic).map_or("", |topic| &topic.name);
         for (topic, known) in rivals {

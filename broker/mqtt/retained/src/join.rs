@@ -113,18 +113,21 @@ impl Retained {
             partitions.difference(&unanswered).copied().collect()
         };
         let mut is_complete = left.len() == partitions.len();
+
         let env = &self.core.env;
         let mut ends = Written::new();
         let began = env.now();
         while !left.is_empty() {
             let answer = self.ask_leaders(left, deferred).await;
             raise(&mut ends, &answer.ends);
+
             // A failover is waited for only where retained messages are in use.
             let unfinished = answer.unfinished.into_iter();
             let (marked, unmarked): (Vec<_>, Vec<_>) =
                 unfinished.partition(|id| self.is_marked(*id));
             left = marked;
             is_complete &= unmarked.is_empty();
+
             let waited = env.now().saturating_sub(began);
             if waited >= ANSWER_WAIT {
                 self.stop_waiting_for(unmarked);
@@ -137,6 +140,7 @@ impl Retained {
                 env.sleep(ASK_AGAIN_AFTER).await;
             }
         }
+
         let indexes = self.indexes_of(filters);
         ends.retain(|index, _| indexes.contains(index));
         self.store.wait_for(ends).await && is_complete
@@ -192,6 +196,7 @@ impl Retained {
                 "timed out waiting for retained messages to be stored; a new subscription may get some late"
             );
         }
+
         let retained = self.clone();
         self.spawn_until_stop(async move {
             while !partitions.is_empty() {
@@ -281,6 +286,7 @@ impl Retained {
                 });
             }
         }
+
         unfinished.extend(join_all(waits).await.into_iter().flatten());
         let ends = self.store.known_ends();
         JoinAnswer { unfinished, ends }

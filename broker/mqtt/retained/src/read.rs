@@ -150,6 +150,7 @@ impl Retained {
         if is_behind || !self.index.read().contains(topic) {
             self.catch_up(&[topic]).await;
         }
+
         let entry = self.page(topic, None, 1).await?.entries.pop();
         let entry = entry.filter(|entry| (entry.partition, entry.offset) == (partition, offset));
         Ok(entry.map(|entry| entry.message))
@@ -250,6 +251,7 @@ impl Retained {
             is_corrupt: false,
         };
         let mut wanted: Vec<PendingLoad> = found.into_iter().map(want).collect();
+
         let mut reads = 0;
         let mut room = None;
         for _ in 0..LOAD_ROUNDS_MAX {
@@ -267,6 +269,7 @@ impl Retained {
             }
             reads += Box::pin(self.read_misses(misses, &mut wanted)).await?;
         }
+
         let entries = wanted.into_iter().filter_map(|load| load.entry).collect();
         Ok(Loaded { entries, reads })
     }
@@ -303,6 +306,7 @@ impl Retained {
             if wanted.entry.as_ref().map(|entry| entry.location) == Some(slot.location) {
                 continue;
             }
+
             let location = (self.store.index_of(&wanted.topic), slot.location);
             match cache.get(location) {
                 Some(entry) => wanted.entry = Some(entry),
@@ -323,6 +327,7 @@ impl Retained {
         while let Some((&(index, from), _)) = misses.first_key_value() {
             let (chunk, is_corrupt) = self.store.read(index, from, run_bytes(&misses)).await?;
             reads += 1;
+
             let later = misses.split_off(&(index, chunk.next));
             let mut covered = std::mem::replace(&mut misses, later);
             self.each_entry(&chunk, from, |topic, location, value| {
@@ -338,6 +343,7 @@ impl Retained {
                     ControlFlow::Continue(())
                 }
             });
+
             for (location, (at, _)) in covered {
                 let wanted = &mut wanted[at];
                 wanted.is_corrupt = is_corrupt;
@@ -348,6 +354,7 @@ impl Retained {
                 }
             }
         }
+
         self.resolve_absent(absent).await?;
         Ok(reads)
     }

@@ -185,6 +185,7 @@ impl<'a> Entry<'a> {
         };
         let partition = reader.partition()?;
         let _epoch = reader.u32()?;
+
         Some(Self {
             place: Place {
                 partition,
@@ -221,6 +222,7 @@ impl<'a> Entry<'a> {
         };
         message.author = self.user.map(author);
         message.is_certificate = place.is_certificate;
+
         RetainedEntry {
             topic: topic.into(),
             message: Arc::new(message),

@@ -90,6 +90,7 @@ impl Retained {
             ours.map(|(topic, latest)| (topic.clone(), latest))
                 .collect()
         };
+
         // While the log is being loaded, the winning record may be a later one.
         let indexes: BTreeSet<_> = ours()
             .iter()
@@ -98,6 +99,7 @@ impl Retained {
         for index in &indexes {
             self.store.reach(*index).await?;
         }
+
         let mut overtaken = ours();
         overtaken.retain(|(topic, _)| indexes.contains(&self.store.index_of(topic)));
         for (topic, latest) in overtaken {
@@ -169,6 +171,7 @@ impl Retained {
             return Err(stale_metadata());
         }
         deleted.retain(|source| self.core.image().partition(source.id).is_none());
+
         let mut writes = Writes::default();
         for source in deleted {
             let id = source.id;
@@ -185,6 +188,7 @@ impl Retained {
                 writes.push(index, tombstones);
             }
         }
+
         self.write_and_apply(writes).await
     }
 }

@@ -131,6 +131,7 @@ impl Retained {
                 return Ok(Stride { entries, next });
             }
         };
+
         let loaded = self.load(selection.found).await?;
         let next = selection.next.map(|after| Walk {
             after: Some(after),
@@ -251,11 +252,13 @@ impl Retained {
             let from = Offset::ZERO;
             return Ok((entries, WalkPhase::Log { ends, index, from }));
         }
+
         let _room = Box::pin(self.room_to_load(SCAN_READ_BYTES)).await;
         let (chunk, is_corrupt) = self.store.read(index, from, SCAN_READ_BYTES).await?;
         if is_corrupt {
             self.report_corrupt(&self.store.topic.partition_name(index));
         }
+
         let (count, stored_bytes) = {
             let index = self.index.read();
             (index.len(), index.stored_bytes())
@@ -263,6 +266,7 @@ impl Retained {
         // A scan of more than the cache holds would only evict the messages that other
         // subscriptions use.
         let is_cached = self.cache.lock().could_hold(count, stored_bytes);
+
         let is_live = self.liveness();
         let mut next = chunk.next;
         self.each_entry(&chunk, from, |name, location, value| {
@@ -283,6 +287,7 @@ impl Retained {
             }
             ControlFlow::Continue(())
         });
+
         let from = next;
         Ok((entries, WalkPhase::Log { ends, index, from }))
     }

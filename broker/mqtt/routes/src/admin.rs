@@ -141,6 +141,7 @@ impl Routes {
             let core = &self.router.core;
             let router = &self.router;
             let pattern = validate::pattern(&new.filter, new.key.as_deref())?;
+
             let _turn = router.changing.lock().await;
             for attempt in 0..ATTEMPTS_MAX {
                 let image = self.present_image().await?;
@@ -156,6 +157,7 @@ impl Routes {
                     }
                 };
                 let Some(version) = version else { continue };
+
                 router.audit(caller, "add-route", &new.filter, &new.topic);
                 router.complete(version).await?;
                 let image = core.image();
@@ -180,6 +182,7 @@ impl Routes {
         Box::pin(async move {
             let router = &self.router;
             let pattern = validate::pattern(filter, None)?;
+
             let _turn = router.changing.lock().await;
             let image = self.present_image().await?;
             let mut active = image.mqtt_routes.active();
@@ -247,6 +250,7 @@ impl Routes {
         if !new.from_now {
             stored::check_none(router, &*self.retained, image, pattern.plain()).await?;
         }
+
         let partitions = new.partitions.unwrap_or(1);
         let route = draft(pattern, &new.topic);
         router.check_losers(image, &route).await?;
@@ -256,6 +260,7 @@ impl Routes {
             // The topic is new, and the leaders may not have opened the partitions yet.
             None => TopicOffsets::new(),
         };
+
         Ok(RouteChange::Add {
             expected: image.mqtt_routes.version(),
             pattern: pattern.clone(),

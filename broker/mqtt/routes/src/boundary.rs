@@ -312,6 +312,7 @@ impl Router {
         if self.until_applied(boundary).await && !is_open() {
             return Ok(());
         }
+
         let is_fenced = self.core.image().feature_level >= FeatureLevel::V3;
         // The subscribers of a node that does not know of the change would not wait at the
         // boundary.
@@ -319,17 +320,20 @@ impl Router {
             let message = "a node has not confirmed the change";
             return Err(AdminError::new(ErrorCode::RequestTimedOut, message));
         }
+
         let image = self.core.image();
         let mut open = image.mqtt_routes.unsettled().iter();
         let Some(route) = open.find(|route| route.last_change().version == boundary) else {
             return Ok(());
         };
+
         let topics = losers(&image, route);
         let offsets = if image.feature_level >= FeatureLevel::V3 {
             self.fence_topics(&topics, boundary, boundary).await?
         } else {
             self.measure(&topics, BoundaryEnd::Written).await?
         };
+
         let change = RouteChange::Settle { boundary, offsets };
         let command = Command::AlterMqttRoutes { change };
         self.core.metadata.propose(command).await?;
@@ -344,6 +348,7 @@ impl Router {
         if drains {
             is_confirmed &= self.drain(version).await;
         }
+
         let Some(access) = self.core.access() else {
             return is_confirmed;
         };
@@ -355,6 +360,7 @@ impl Router {
             if node == self.core.node_id() {
                 continue;
             }
+
             let body = encode_call(version, drains.then_some(RoutesOperation::Drain));
             let mut timeout = APPLY_TIMEOUT;
             if drains {

@@ -52,6 +52,7 @@ impl Router {
         if topic::is_reserved(mqtt_topic) || is_reserved_for_presence(&self.core, mqtt_topic) {
             return Err(invalid("only the broker publishes to this topic"));
         }
+
         let image = self.core.image();
         let name = self.planned_route(&image, mqtt_topic);
         let (rule, key, mut reason) = match image.mqtt_routes.find(mqtt_topic) {
@@ -77,6 +78,7 @@ impl Router {
                     .to_owned(),
             ),
         };
+
         let existing = image.topic(name);
         reason += match existing.map(|topic| self.access(topic)) {
             None => "; the first publish creates the topic",
@@ -92,6 +94,7 @@ impl Router {
         {
             reason += "; but the first level stays in the overflow topic if that has its messages";
         }
+
         let partitions = match (&rule, existing) {
             (_, Some(topic)) => topic.partitions.len(),
             (RouteRule::Route(route), None) => usize::try_from(route.partitions).unwrap_or(1),

@@ -162,6 +162,7 @@ impl Router {
         let mut levels: Vec<&str> = levels.collect();
         levels.sort_unstable();
         levels.dedup();
+
         let mut found = Vec::new();
         for level in levels {
             let is_wanted =
@@ -170,12 +171,14 @@ impl Router {
                 found.extend(image.topics_by_id.values().filter(is_wanted));
                 continue;
             }
+
             let routes = image.mqtt_routes.with_closures();
             let routes = routes.filter(|route| mapping::shares_first_level(route, level));
             let names = routes.map(|route| route.topic.as_str());
             let names = names.chain([level, OVERFLOW_TOPIC, mainstem_metadata::PRESENCE_TOPIC]);
             found.extend(names.filter_map(|name| image.topic(name)).filter(is_wanted));
         }
+
         found.sort_unstable_by_key(|topic| topic.id);
         found.dedup_by_key(|topic| topic.id);
         found
@@ -305,6 +308,7 @@ impl Router {
                 MqttAccess::Read | MqttAccess::None => KnownRoute::Rejected,
             };
         }
+
         let overflow = || match image.topic(OVERFLOW_TOPIC) {
             Some(topic) => KnownRoute::To(topic.clone(), Via::Overflow),
             None => KnownRoute::Open,
@@ -314,6 +318,7 @@ impl Router {
             MqttAccess::Read => KnownRoute::Rejected,
             MqttAccess::None => overflow(),
         };
+
         let Place::Own { level, .. } = mapping::place(mqtt_topic) else {
             return overflow();
         };
@@ -393,6 +398,7 @@ impl Router {
             }
             None => Ok(()),
         };
+
         // Check before taking the lock too, so that clients without rights cannot keep the lock
         // from others.
         check(&self.core.image())?;
@@ -403,12 +409,14 @@ impl Router {
             return Ok(settled);
         }
         check(&image)?;
+
         if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
             // The route's topic was deleted, but the route stands.
             let created = self.create_target(&route.topic, route.partitions).await;
             created.map_err(|error| PublishError::Transient(error.message))?;
             return Ok(self.settled(&self.core.image(), mqtt_topic));
         }
+
         if let Place::Own { level, .. } = mapping::place(mqtt_topic) {
             if self.needs_search(&image, level) {
                 drop(turn);
@@ -422,6 +430,7 @@ impl Router {
                 }
             }
         }
+
         let settled = self.settled(&self.core.image(), mqtt_topic);
         if matches!(settled, KnownRoute::Open) {
             check_store(rights, &self.core.image(), mqtt_topic, OVERFLOW_TOPIC)?;

@@ -50,6 +50,7 @@ impl OverflowNotices {
             if given.levels.contains(&hash) {
                 return false;
             }
+
             let is_too_soon = given
                 .last_at
                 .is_some_and(|at| now.saturating_sub(at) < OVERFLOW_NOTICE_INTERVAL);
@@ -57,6 +58,7 @@ impl OverflowNotices {
                 given.left_out = given.left_out.saturating_add(1);
                 return false;
             }
+
             if given.levels.len() >= OVERFLOW_NOTICES_MAX {
                 given.levels.clear();
             }
@@ -64,6 +66,7 @@ impl OverflowNotices {
             given.last_at = Some(now);
             std::mem::take(&mut given.left_out)
         };
+
         let shown: String = level.chars().take(OVERFLOW_NOTICE_CHARS_MAX).collect();
         tracing::warn!(
             client_id = %why.client_id,

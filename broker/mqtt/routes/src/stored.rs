@@ -122,11 +122,13 @@ impl StoredDataSearch<'_> {
         let ends = ends.map_err(|code| unavailable(core, id, code))?;
         let mut from = ends.log_start;
         let end = ends.committed_end;
+
         while from < end {
             if self.bytes_left == 0 {
                 let mebibytes = CHECKED_BYTES_MAX >> 20;
                 return Err(undecided(&format!("by reading {mebibytes} MiB")));
             }
+
             let reader = core.reader_when_open(id).await;
             let reader = reader.map_err(|code| unavailable(core, id, code))?;
             let read = Read {
@@ -152,6 +154,7 @@ impl StoredDataSearch<'_> {
                     continue;
                 }
             };
+
             let how = Scan {
                 partition: id,
                 core,
@@ -170,6 +173,7 @@ impl StoredDataSearch<'_> {
             if let Some(moved) = moved {
                 return Err(found(&moved, &format!("in Kafka topic {}", topic.name)));
             }
+
             let bytes = chunk.batches.iter().map(bytes::Bytes::len).sum();
             self.bytes_left = self.bytes_left.saturating_sub(bytes);
             from = chunk.next;

@@ -133,6 +133,7 @@ impl Router {
         let mut from = ends.log_start;
         let end = ends.committed_end;
         let filters = LabelFilters::new([format!("{level}/#").as_str()]);
+
         let mut is_found = false;
         while from < end && !is_found {
             let reader = self.core.reader_when_open(how.partition).await?;
@@ -148,6 +149,7 @@ impl Router {
                 self.core.env.sleep(RETRY_PAUSE).await;
                 continue;
             };
+
             inspect(how, &chunk, from, &mut String::new(), |scanned| {
                 is_found = split_first_level(scanned.topic).0 == level
                     && scanned.view.publisher().is_some()
@@ -158,6 +160,7 @@ impl Router {
                     ControlFlow::Continue(())
                 }
             });
+
             from = chunk.next;
             tokio::task::yield_now().await;
         }

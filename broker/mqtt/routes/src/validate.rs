@@ -49,6 +49,7 @@ pub(super) fn place_in_list(
             (true, false) => ("would never match: it is shadowed by", NEEDS_LEVEL),
             (false, true) => ("matches every topic of, and so shadows,", NEEDS_LEVEL),
         };
+
         return Err(invalid(format!(
             "the filter {} {relation} the earlier route {} to {}; remove that route first{advice}",
             new.filter(),
@@ -56,6 +57,7 @@ pub(super) fn place_in_list(
             route.topic
         )));
     }
+
     // The metadata checks this limit again, but only after the route's topic is created.
     if routes.active().count() < MQTT_ROUTES_MAX {
         Ok(before)
@@ -76,6 +78,7 @@ pub(super) fn target(router: &Router, image: &Image, new: &NewRoute) -> Result<(
         ));
     }
     new.partitions.map_or(Ok(()), limits::check_topic)?;
+
     let reject = |reason: &str| Err(invalid(format!("cannot route to topic {name}: {reason}")));
     let Some(topic) = image.topic(name).filter(|_| name != OVERFLOW_TOPIC) else {
         return match name {
@@ -84,6 +87,7 @@ pub(super) fn target(router: &Router, image: &Image, new: &NewRoute) -> Result<(
             _ => reject("names that start with _ are for internal topics, and closed to MQTT"),
         };
     };
+
     if topic.is_brokers_own() {
         return reject("it is internal");
     }
@@ -96,6 +100,7 @@ pub(super) fn target(router: &Router, image: &Image, new: &NewRoute) -> Result<(
              default; set its config mqtt.access first",
         );
     }
+
     let present = topic.partitions.len();
     match new.partitions {
         Some(asked) if usize::try_from(asked) != Ok(present) => {

@@ -38,6 +38,7 @@ pub(super) fn candidates<'a>(
     // The end of the last section that may have a match. `None` if no section is left to check.
     let mut checked_end = (!terms.is_empty()).then_some(prefix);
     let mut target = Vec::new();
+
     std::iter::from_fn(move || {
         let (key, slot) = match mismatch {
             None => topics.next()?,
@@ -58,6 +59,7 @@ pub(super) fn candidates<'a>(
                     })?
             }
         };
+
         let name = str::from_utf8(key).ok()?;
         let is_match = topic::matches(filter, name);
         mismatch = (!is_match).then_some(key);
@@ -89,6 +91,7 @@ fn next_possible(filter: &[u8], topic: &[u8], target: &mut Vec<u8>) -> Option<()
         target.push(b'$' + 1);
         return Some(());
     }
+
     let mut wanted_levels = filter.split(|byte| *byte == b'/');
     for level in topic.split(|byte| *byte == b'/') {
         let parent_bytes = target.len();
@@ -111,11 +114,13 @@ fn next_possible(filter: &[u8], topic: &[u8], target: &mut Vec<u8>) -> Option<()
             }
             None => {}
         }
+
         // No match is left under the parent.
         target.truncate(parent_bytes);
         *target.last_mut()? = PAST_SLASH;
         return Some(());
     }
+
     // The topic has too few levels. Its siblings may sort before its children.
     target.pop();
     target.push(0);

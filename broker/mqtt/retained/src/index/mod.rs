@@ -226,6 +226,7 @@ impl Index {
             let passed = self.passed.entry(place.partition).or_insert(Offset::ZERO);
             *passed = place.offset.next().max(*passed);
         }
+
         let latest = former.map(|former| former.place);
         if let Some(latest) = latest.or_else(|| self.deletions.get(topic))
             && !replaces(entry, &latest, former.is_some())
@@ -239,6 +240,7 @@ impl Index {
                 .insert(topic.into(), Overtaken { late, latest });
             return false;
         }
+
         self.overtaken.remove(topic);
         if let Some(former) = &former {
             self.release(topic, former);
@@ -250,6 +252,7 @@ impl Index {
             self.deletions.insert(topic, place, entry.publisher);
             return true;
         }
+
         let slot = IndexSlot {
             place,
             location,
@@ -293,6 +296,7 @@ impl Index {
             let topics = candidates(&self.slots, &self.sections, filter, from);
             return self.select(topics, after, budget, is_wanted);
         }
+
         let is_left = after.is_none_or(|after| after < filter);
         let slot = self.get(filter);
         let slot = slot.filter(|slot| is_left && is_wanted(filter, slot));
