@@ -288,7 +288,10 @@ fn scan_batch(
     visit: &mut impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
 ) -> Option<ControlFlow<()>> {
     let is_mqtt = header.attributes.is_mqtt();
-    let transaction = (header.attributes.is_transactional()).then_some(header.producer_id);
+    let transaction = header
+        .attributes
+        .is_transactional()
+        .then_some(header.producer_id);
     let topic_of = TopicOf {
         kafka_topic: scan.kafka_topic,
         partition: scan.partition,
@@ -321,7 +324,7 @@ fn scan_batch(
             transaction,
             unpacked: counts.unpacked,
             view: View::new(&record, is_mqtt),
-            presence: record.value.filter(|_| is_presence),
+            presence: if is_presence { record.value } else { None },
             payload: record.bare_value(),
             batch: shared,
             drops: scan.drops,

@@ -174,8 +174,9 @@ impl Delayed {
         let number = self.admit(from, value.len())?;
         let key = Id { due_ms, number }.to_string();
         let identity = from.identity.map(|identity| identity.to_header());
-        let headers = identity.iter();
-        let headers = headers.map(|identity| (QOS2_HEADER.as_bytes(), Some(identity.as_slice())));
+        let headers = identity
+            .iter()
+            .map(|identity| (QOS2_HEADER.as_bytes(), Some(identity.as_slice())));
         Ok(Append::Record {
             record: EncodedRecord::new(Some(key.as_bytes()), Some(&value), headers),
             attributes: 0,

@@ -53,7 +53,10 @@ async fn open(core: &Arc<Core>) -> InternalTopic {
         }
 
         // Older releases allow clients to create a topic of this name.
-        let is_taken = (core.image().topic(DELAYED_TOPIC)).is_some_and(|topic| !topic.internal);
+        let is_taken = core
+            .image()
+            .topic(DELAYED_TOPIC)
+            .is_some_and(|topic| !topic.internal);
         if is_taken && !std::mem::replace(&mut is_logged, true) {
             tracing::error!(
                 topic = DELAYED_TOPIC,

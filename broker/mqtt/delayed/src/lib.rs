@@ -143,13 +143,16 @@ impl Delayed {
 
     /// Returns the first `count` messages after `after`, ordered by due time.
     pub fn page(&self, after: Option<Id>, count: usize) -> Vec<(Id, Envelope)> {
-        let each = self.slots.iter();
-        let each = each.flat_map(|slot| slot.read(|table| table.page(after, count)));
-        let mut found: Vec<_> = each.collect();
+        let mut found: Vec<_> = self
+            .slots
+            .iter()
+            .flat_map(|slot| slot.read(|table| table.page(after, count)))
+            .collect();
         found.sort_unstable_by_key(|(id, _)| *id);
 
-        let first = found.into_iter().take(count);
-        first
+        found
+            .into_iter()
+            .take(count)
             .filter_map(|(id, value)| Some((id, Envelope::decode(&value)?)))
             .collect()
     }

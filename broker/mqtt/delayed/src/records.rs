@@ -125,7 +125,8 @@ impl Envelope {
     /// Returns the wall time at which the message `id` is due. A clock step does not shorten the
     /// delay.
     pub fn due_ms(&self, id: Id, time: &Timeline) -> i64 {
-        (self.accepted_ms).map_or(id.due_ms, |accepted_ms| time.due_ms(accepted_ms, id.due_ms))
+        self.accepted_ms
+            .map_or(id.due_ms, |accepted_ms| time.due_ms(accepted_ms, id.due_ms))
     }
 
     /// Encodes the value of the record in `__mqtt_delayed`.

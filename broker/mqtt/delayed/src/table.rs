@@ -95,7 +95,8 @@ impl DelayedTable {
 
         let mut due_ms = envelope.due_ms(id, time);
         let topic = murmur2(envelope.publish.topic.as_bytes()).cast_unsigned();
-        let series = (envelope.accepted_ms)
+        let series = envelope
+            .accepted_ms
             .map(|accepted_ms| (topic, id.due_ms.saturating_sub(accepted_ms)));
         if let Some(series) = series {
             let (count, last_due_ms) = self.series.entry(series).or_insert((0, due_ms));

@@ -45,8 +45,16 @@ pub(super) fn certificate_of(
     birth: &Scanned<'_>,
     level: FeatureLevel,
 ) -> RetainedEntry {
-    let user = birth.view.user().filter(|_| level >= FeatureLevel::V6);
-    let client_id = birth.view.publisher().filter(|_| user.is_some());
+    let user = if level >= FeatureLevel::V6 {
+        birth.view.user()
+    } else {
+        None
+    };
+    let client_id = if user.is_some() {
+        birth.view.publisher()
+    } else {
+        None
+    };
     let publisher = Arc::<str>::from(String::from_utf8_lossy(client_id.unwrap_or_default()));
 
     let mut message = birth.message("");

@@ -103,9 +103,12 @@ impl Retained {
             ids.extend(known.topics.iter().map(|topic| topic.id));
             ids.sort_unstable();
             ids.dedup();
-            let topics = ids.into_iter().filter_map(|id| image.topic_by_id(id));
-            let topics = topics.filter(|topic| self.retains_last_values(topic));
-            known.topics = topics.cloned().collect();
+            known.topics = ids
+                .into_iter()
+                .filter_map(|id| image.topic_by_id(id))
+                .filter(|topic| self.retains_last_values(topic))
+                .cloned()
+                .collect();
             known.image = image;
         }
         known.topics.clone()
@@ -483,7 +486,11 @@ impl Retained {
                 properties: message.properties,
                 payload: &message.payload,
                 // Without RETAIN, the user in a record decides no access to the value.
-                user: scanned.view.user().filter(|_| message.retain),
+                user: if message.retain {
+                    scanned.view.user()
+                } else {
+                    None
+                },
                 login_rights: scanned.view.login_rights().map(Arc::new),
             }
         };

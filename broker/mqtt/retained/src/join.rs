@@ -122,9 +122,10 @@ impl Retained {
             raise(&mut ends, &answer.ends);
 
             // A failover is waited for only where retained messages are in use.
-            let unfinished = answer.unfinished.into_iter();
-            let (marked, unmarked): (Vec<_>, Vec<_>) =
-                unfinished.partition(|id| self.is_marked(*id));
+            let (marked, unmarked): (Vec<_>, Vec<_>) = answer
+                .unfinished
+                .into_iter()
+                .partition(|id| self.is_marked(*id));
             left = marked;
             is_complete &= unmarked.is_empty();
 

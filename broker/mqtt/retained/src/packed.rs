@@ -157,8 +157,11 @@ impl PackedMap {
 
     /// Iterates in order over the keys and values from `from` on.
     pub(super) fn iter_from(&self, from: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> + use<'_> {
-        let first = self.blocks.range::<[u8], _>(up_to(from)).next_back();
-        let first = first.map(|(_, block)| &block[locate(block, from).start..]);
+        let first = self
+            .blocks
+            .range::<[u8], _>(up_to(from))
+            .next_back()
+            .map(|(_, block)| &block[locate(block, from).start..]);
         let later = (Bound::Excluded(from), Bound::Unbounded);
         let later = self.blocks.range::<[u8], _>(later);
         first

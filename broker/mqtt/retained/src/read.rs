@@ -151,8 +151,12 @@ impl Retained {
             self.catch_up(&[topic]).await;
         }
 
-        let entry = self.page(topic, None, 1).await?.entries.pop();
-        let entry = entry.filter(|entry| (entry.partition, entry.offset) == (partition, offset));
+        let entry = self
+            .page(topic, None, 1)
+            .await?
+            .entries
+            .pop()
+            .filter(|entry| (entry.partition, entry.offset) == (partition, offset));
         Ok(entry.map(|entry| entry.message))
     }
 
@@ -298,7 +302,11 @@ impl Retained {
         let mut cache = self.cache.lock();
         let mut misses = Misses::new();
         for (at, wanted) in wanted.iter_mut().enumerate() {
-            let slot = index.get(&wanted.topic).filter(|_| !wanted.is_corrupt);
+            let slot = if wanted.is_corrupt {
+                None
+            } else {
+                index.get(&wanted.topic)
+            };
             let Some(slot) = slot else {
                 wanted.entry = None;
                 continue;

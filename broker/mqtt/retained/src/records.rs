@@ -130,7 +130,10 @@ impl<'a> Entry<'a> {
             properties: message.properties.clone(),
             payload: &message.payload,
             user: message.author.as_ref().map(|author| author.user.clone()),
-            login_rights: (message.author.as_ref()).and_then(|author| author.login_rights.clone()),
+            login_rights: message
+                .author
+                .as_ref()
+                .and_then(|author| author.login_rights.clone()),
         }
     }
 

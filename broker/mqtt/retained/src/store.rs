@@ -204,8 +204,11 @@ impl RetainedStore {
         bytes_max: usize,
     ) -> Result<(Chunk, bool), PublishError> {
         let id = self.topic.partition_id(index);
-        let reader = self.core().reader_when_open(id).await;
-        let reader = reader.map_err(|code| self.unavailable(index, &code))?;
+        let reader = self
+            .core()
+            .reader_when_open(id)
+            .await
+            .map_err(|code| self.unavailable(index, &code))?;
         let read = Read {
             from,
             bytes_max,

@@ -86,8 +86,10 @@ impl Retained {
         };
         let ours = || -> Vec<(Arc<str>, Place)> {
             let index = self.index.read();
-            let ours = index.overtaken().filter(is_ours);
-            ours.map(|(topic, latest)| (topic.clone(), latest))
+            index
+                .overtaken()
+                .filter(is_ours)
+                .map(|(topic, latest)| (topic.clone(), latest))
                 .collect()
         };
 

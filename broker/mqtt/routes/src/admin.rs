@@ -145,13 +145,14 @@ impl Routes {
             let _turn = router.changing.lock().await;
             for attempt in 0..ATTEMPTS_MAX {
                 let image = self.present_image().await?;
-                let mut active = image.mqtt_routes.active();
-                let same =
-                    active.find(|route| route.pattern == pattern && route.topic == new.topic);
+                let same = image
+                    .mqtt_routes
+                    .active()
+                    .find(|route| route.pattern == pattern && route.topic == new.topic);
                 // A proposal that is repeated after a failover conflicts with itself.
-                let version = match same.filter(|_| attempt > 0) {
-                    Some(route) => Some(route.added.version),
-                    None => {
+                let version = match same {
+                    Some(route) if attempt > 0 => Some(route.added.version),
+                    _ => {
                         let change = self.prepare_addition(&image, &pattern, new).await?;
                         self.propose(change).await?
                     }
@@ -161,8 +162,11 @@ impl Routes {
                 router.audit(caller, "add-route", &new.filter, &new.topic);
                 router.complete(version).await?;
                 let image = core.image();
-                let mut all = image.mqtt_routes.all().iter();
-                let added = all.find(|route| route.added.version == version);
+                let added = image
+                    .mqtt_routes
+                    .all()
+                    .iter()
+                    .find(|route| route.added.version == version);
                 return Ok(RouteInfo::of(&image, added.ok_or_else(contended)?));
             }
             Err(contended())
@@ -185,12 +189,15 @@ impl Routes {
 
             let _turn = router.changing.lock().await;
             let image = self.present_image().await?;
-            let mut active = image.mqtt_routes.active();
-            let route = active.find(|route| route.pattern.plain() == pattern.plain());
-            let route = route.ok_or_else(|| {
-                let message = format!("no route has the filter {filter}");
-                AdminError::new(ErrorCode::ResourceNotFound, message)
-            })?;
+            let route = image
+                .mqtt_routes
+                .active()
+                .find(|route| route.pattern.plain() == pattern.plain())
+                .ok_or_else(|| {
+                    let message = format!("no route has the filter {filter}");
+                    AdminError::new(ErrorCode::ResourceNotFound, message)
+                })?;
+
             let version = self.end(route).await?;
             router.audit(caller, "remove-route", filter, &route.topic);
             router.complete(version).await?;

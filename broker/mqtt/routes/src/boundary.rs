@@ -143,8 +143,11 @@ impl Router {
         for topic in topics {
             let mut of_topic = Vec::with_capacity(topic.partitions.len());
             for id in partitions_of(topic) {
-                let ends = self.core.leader_ends(id).await;
-                let ends = ends.map_err(|code| unavailable(&self.core, id, code))?;
+                let ends = self
+                    .core
+                    .leader_ends(id)
+                    .await
+                    .map_err(|code| unavailable(&self.core, id, code))?;
                 of_topic.push(match end {
                     BoundaryEnd::Committed => ends.committed_end,
                     BoundaryEnd::Written => ends.log_end,
@@ -322,8 +325,12 @@ impl Router {
         }
 
         let image = self.core.image();
-        let mut open = image.mqtt_routes.unsettled().iter();
-        let Some(route) = open.find(|route| route.last_change().version == boundary) else {
+        let route = image
+            .mqtt_routes
+            .unsettled()
+            .iter()
+            .find(|route| route.last_change().version == boundary);
+        let Some(route) = route else {
             return Ok(());
         };
 
@@ -353,8 +360,9 @@ impl Router {
             return is_confirmed;
         };
         let image = self.core.image();
-        let brokers = image.brokers.values();
-        let live = brokers
+        let live = image
+            .brokers
+            .values()
             .filter(|broker| broker.roles.serves_clients() && !broker.fenced && !broker.lost);
         for node in live.map(|broker| broker.id) {
             if node == self.core.node_id() {

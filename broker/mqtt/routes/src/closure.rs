@@ -89,10 +89,12 @@ impl Router {
 
     async fn prepare_closure(&self, image: &Image, level: &str) -> Result<RouteChange, AdminError> {
         let failed = |why: String| AdminError::new(ErrorCode::InvalidRequest, why);
-        let pattern = RoutePattern::parse(&format!("{level}/#"), None);
-        let pattern = pattern.map_err(|error| failed(error.to_string()))?;
-        let overflow = image.topic(OVERFLOW_TOPIC);
-        let overflow = overflow.ok_or_else(|| failed(format!("{OVERFLOW_TOPIC} was deleted")))?;
+        let pattern = RoutePattern::parse(&format!("{level}/#"), None)
+            .map_err(|error| failed(error.to_string()))?;
+        let overflow = image
+            .topic(OVERFLOW_TOPIC)
+            .ok_or_else(|| failed(format!("{OVERFLOW_TOPIC} was deleted")))?;
+
         let route = draft(&pattern, OVERFLOW_TOPIC);
         self.check_losers(image, &route).await?;
         let topics = [&**overflow];

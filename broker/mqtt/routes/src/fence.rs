@@ -75,13 +75,18 @@ fn has_moved(image: &Image, mqtt_topic: &str) -> bool {
 /// Returns the metadata version that decided `level`, if earlier publishes may be rejected, and
 /// otherwise 0.
 fn decided_at(image: &Image, level: &str) -> u64 {
-    let route = image.routes.get(level);
     let is_contested = image.routes.contains_key(MARK_LEVEL)
         && may_have_own_topic(level)
         && image.topic(level).is_some()
         && !was_always_own(image, level);
-    let route = route.filter(|_| is_contested);
-    route.map_or(0, |route| route.since_version)
+    if !is_contested {
+        return 0;
+    }
+
+    image
+        .routes
+        .get(level)
+        .map_or(0, |route| route.since_version)
 }
 
 /// Whether `level` may still get a Kafka topic of its own.

@@ -156,10 +156,10 @@ impl Router {
         image: &'i Image,
         filters: impl IntoIterator<Item = &'f str>,
     ) -> Vec<&'i Arc<Topic>> {
-        let levels = filters
+        let mut levels: Vec<&str> = filters
             .into_iter()
-            .map(|filter| topic::split_first_level(filter).0);
-        let mut levels: Vec<&str> = levels.collect();
+            .map(|filter| topic::split_first_level(filter).0)
+            .collect();
         levels.sort_unstable();
         levels.dedup();
 
@@ -172,10 +172,12 @@ impl Router {
                 continue;
             }
 
-            let routes = image.mqtt_routes.with_closures();
-            let routes = routes.filter(|route| mapping::shares_first_level(route, level));
-            let names = routes.map(|route| route.topic.as_str());
-            let names = names.chain([level, OVERFLOW_TOPIC, mainstem_metadata::PRESENCE_TOPIC]);
+            let names = image
+                .mqtt_routes
+                .with_closures()
+                .filter(|route| mapping::shares_first_level(route, level))
+                .map(|route| route.topic.as_str())
+                .chain([level, OVERFLOW_TOPIC, mainstem_metadata::PRESENCE_TOPIC]);
             found.extend(names.filter_map(|name| image.topic(name)).filter(is_wanted));
         }
 
@@ -327,10 +329,10 @@ impl Router {
             (Some(RouteTarget::Overflow), _) => overflow(),
             (Some(_), _) if self.needs_closure_change(image, level) => KnownRoute::Open,
             (Some(RouteTarget::OwnTopic(_)), Some(own)) => by_access(own),
-            (None, _) if !has_room_for_route(image) => {
-                let own = own.filter(|_| image.feature_level < FeatureLevel::V3);
-                own.map_or_else(overflow, by_access)
-            }
+            (None, _) if !has_room_for_route(image) => match own {
+                Some(own) if image.feature_level < FeatureLevel::V3 => by_access(own),
+                _ => overflow(),
+            },
             // A level that has a Kafka topic must be recorded first, or the leader would reject the
             // publish.
             (None, None) if self.unrecorded.lock().contains(level) => overflow(),

@@ -118,8 +118,10 @@ impl StoredDataSearch<'_> {
 
     async fn search_partition(&mut self, topic: &Topic, id: PartitionId) -> Result<(), AdminError> {
         let core = &self.router.core;
-        let ends = core.leader_ends(id).await;
-        let ends = ends.map_err(|code| unavailable(core, id, code))?;
+        let ends = core
+            .leader_ends(id)
+            .await
+            .map_err(|code| unavailable(core, id, code))?;
         let mut from = ends.log_start;
         let end = ends.committed_end;
 
@@ -129,8 +131,10 @@ impl StoredDataSearch<'_> {
                 return Err(undecided(&format!("by reading {mebibytes} MiB")));
             }
 
-            let reader = core.reader_when_open(id).await;
-            let reader = reader.map_err(|code| unavailable(core, id, code))?;
+            let reader = core
+                .reader_when_open(id)
+                .await
+                .map_err(|code| unavailable(core, id, code))?;
             let read = Read {
                 from,
                 bytes_max: FOLLOW_READ_BYTES,

@@ -143,9 +143,10 @@ impl Router {
                 at_least_one_batch: true,
                 end,
             };
-            let reading = reader.read_matching(&filters, read, Isolation::ReadUncommitted);
-            let read = reading.await;
-            let Some((chunk, _)) = advanced(read, from) else {
+            let found = reader
+                .read_matching(&filters, read, Isolation::ReadUncommitted)
+                .await;
+            let Some((chunk, _)) = advanced(found, from) else {
                 self.core.env.sleep(RETRY_PAUSE).await;
                 continue;
             };

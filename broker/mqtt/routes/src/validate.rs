@@ -80,12 +80,11 @@ pub(super) fn target(router: &Router, image: &Image, new: &NewRoute) -> Result<(
     new.partitions.map_or(Ok(()), limits::check_topic)?;
 
     let reject = |reason: &str| Err(invalid(format!("cannot route to topic {name}: {reason}")));
-    let Some(topic) = image.topic(name).filter(|_| name != OVERFLOW_TOPIC) else {
-        return match name {
-            _ if mapping::may_have_own_topic(name) => Ok(()),
-            OVERFLOW_TOPIC => reject("it is the overflow topic"),
-            _ => reject("names that start with _ are for internal topics, and closed to MQTT"),
-        };
+    let topic = match image.topic(name) {
+        Some(topic) if name != OVERFLOW_TOPIC => topic,
+        _ if mapping::may_have_own_topic(name) => return Ok(()),
+        _ if name == OVERFLOW_TOPIC => return reject("it is the overflow topic"),
+        _ => return reject("names that start with _ are for internal topics, and closed to MQTT"),
     };
 
     if topic.is_brokers_own() {

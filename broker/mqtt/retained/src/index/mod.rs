@@ -298,8 +298,9 @@ impl Index {
         }
 
         let is_left = after.is_none_or(|after| after < filter);
-        let slot = self.get(filter);
-        let slot = slot.filter(|slot| is_left && is_wanted(filter, slot));
+        let slot = self
+            .get(filter)
+            .filter(|slot| is_left && is_wanted(filter, slot));
         Selection {
             found: Vec::from_iter(slot.map(|slot| (filter.into(), slot))),
             next: None,
