@@ -111,10 +111,12 @@ pub async fn prepend_vectors(
     if ids.is_empty() {
         return Ok(());
     }
+
     let owners = &mqtt.connections.sessions.owners;
     let part = owners.part(home);
     let part = part.ok_or(ErrorCode::UnknownTopicOrPartition)?;
     owners.apply_committed(part).await?;
+
     let known = part.known.lock();
     // A session whose vector the backup lacks resumes earlier, as it would have in the old cluster.
     let vectors = ids.into_iter().filter_map(|id| {

@@ -306,6 +306,7 @@ impl LinkView {
             let is_inbound = *entry.publisher == *own;
             return Ok(Some((record_of(entry), is_inbound)));
         }
+
         let image = self.core.image();
         let deletion = self.retained.deletion(topic, own);
         let deletion = deletion.filter(|(partition, ..)| image.partition(*partition).is_some());
@@ -345,6 +346,7 @@ impl LinkView {
             withhold_retained(&self.core, rules, &mut page.entries);
             // A link would never update a certificate, because no record has the certificate's topic.
             page.entries.retain(|entry| !entry.message.is_certificate);
+
             let own: &str = &self.caller.client_id;
             let inbound = page
                 .entries

@@ -65,6 +65,7 @@ impl MqttMetrics {
             "Live reads from which a leader omitted records, by result (used, or repeated for a \
              new subscription)."
         )?;
+
         let by_qos = |counters: &IntCounterVec| {
             ["0", "1", "2"].map(|qos| counters.with_label_values(&[qos]))
         };

@@ -134,6 +134,7 @@ impl MountPoint {
         if values.user == Value::Nothing && template.contains(filter::USER) {
             return Err(MountError::User);
         }
+
         let prefix = values.resolve(template).ok_or(MountError::ClientId)?;
         // A login's rule that names the Sparkplug metrics overrides the Denies on their sources, so
         // a client id must not put that name into the rules.
@@ -145,6 +146,7 @@ impl MountPoint {
         {
             return Err(MountError::ClientId);
         }
+
         Ok(Self {
             prefix,
             emqx: EmqxTopics::new(config.emqx_topics),

@@ -96,6 +96,7 @@ impl TopicChanges {
         let mut last = watcher.core.image();
         let mut all = watcher.seen(&last, &last.changed_topics(&Image::default()));
         watcher.router.followed.send_replace(last.version);
+
         async move {
             loop {
                 let mut is_again = false;
@@ -105,6 +106,7 @@ impl TopicChanges {
                     changed = changes.changed() => if changed.is_err() { return },
                     _ = opened.changed() => is_again = true,
                 }
+
                 // Mark the value as seen before taking the image, so that a later change wakes this
                 // task again.
                 changes.borrow_and_update();
@@ -114,6 +116,7 @@ impl TopicChanges {
                 // Take the awaited topics before the image, so that the image has all of them.
                 let awaited = is_again.then(|| watcher.core.take_awaited_topics());
                 let image = watcher.core.image();
+
                 let ids = topics_to_look_at(&last, &image);
                 let before: BTreeMap<_, _> =
                     ids.iter().filter_map(|id| all.remove_entry(id)).collect();
@@ -122,6 +125,7 @@ impl TopicChanges {
                 if now != before {
                     watcher.topics_changed(&image, &before, &now, &all);
                 }
+
                 if let Some(awaited) = awaited {
                     // Follow the topics that could not be followed when they were first wanted.
                     let topics = awaited
@@ -134,6 +138,7 @@ impl TopicChanges {
                             .collect::<Vec<_>>(),
                     );
                 }
+
                 drop(topics_stand_still);
                 watcher.router.followed.send_replace(image.version);
                 last = image;
@@ -161,6 +166,7 @@ impl TopicChanges {
                     .for_each(|partition| self.delivery.dispatchers.wake(partition));
             }
         }
+
         let is_open = |id: &TopicId| all.get(id).is_some_and(|seen| seen.is_readable);
         let closed = before
             .iter()
@@ -177,6 +183,7 @@ impl TopicChanges {
             };
             opened.extend(image.topic_by_id(*id).map(|topic| (topic.clone(), start)));
         }
+
         if closed {
             for entry in &self.sessions.online {
                 entry
@@ -187,6 +194,7 @@ impl TopicChanges {
             let groups = &self.coordinator;
             groups.retain_topics(image, |topic| is_open(&topic));
         }
+
         self.follow_closed_levels(image, before, now);
         self.follow_topics(image, &opened);
     }
@@ -227,6 +235,7 @@ impl TopicChanges {
         if levels.is_empty() || image.feature_level < FeatureLevel::V2 {
             return;
         }
+
         let closed = &self.delivery.closed;
         // Another node may have applied the closure first.
         let now_ms = self.core.env.wall_ms();
@@ -235,6 +244,7 @@ impl TopicChanges {
             Some(closed.reopened_ms.load(Ordering::SeqCst)).filter(|ms| *ms <= now_ms);
         let since_ms = now_ms.saturating_sub(CLOCK_SKEW_MS_MAX);
         let since = TimestampMs(since_ms.max(reopened_ms.unwrap_or(since_ms)));
+
         for id in partitions_of(overflow) {
             closed.set_start(id, levels, None);
             let watcher = self.clone();

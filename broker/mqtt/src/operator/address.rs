@@ -75,6 +75,7 @@ impl AddressPattern {
                 }
             }
         };
+
         for entries in sessions.entries.runs() {
             for entry in entries {
                 let address = entry.state.lock().caller().address;
@@ -84,6 +85,7 @@ impl AddressPattern {
             }
             tokio::task::yield_now().await;
         }
+
         let mut offline = OfflineSessions::new(sessions);
         let mut examine = |id: &Arc<str>, ip: Option<IpAddr>| {
             if ip.is_some_and(|ip| self.matches(SocketAddr::new(ip, 0))) {
@@ -98,6 +100,7 @@ impl AddressPattern {
         {
             tokio::task::yield_now().await;
         }
+
         found.into_iter().collect()
     }
 }

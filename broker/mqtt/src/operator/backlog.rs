@@ -130,6 +130,7 @@ impl<'a> BacklogCounter<'a> {
         if filters.is_empty() {
             return true;
         }
+
         let admin = self.admin;
         let _turn = match self.purpose {
             Purpose::Device | Purpose::Listing => {
@@ -141,6 +142,7 @@ impl<'a> BacklogCounter<'a> {
             Purpose::Device => DEVICE_BYTES_MAX,
             Purpose::Listing | Purpose::Totals => FLEET_BYTES_MAX,
         };
+
         let mut matcher = Matcher::default();
         matcher.refresh(&entry.state.lock(), None);
         let mut is_complete = true;
@@ -150,6 +152,7 @@ impl<'a> BacklogCounter<'a> {
             .delivery
             .router
             .relevant_topics(&image, filters.iter().map(|text| &**text));
+
         for (id, mut from) in admin.positions(entry) {
             let Ok(place) = topics.binary_search_by_key(&id.topic, |topic| topic.id) else {
                 continue;
@@ -158,6 +161,7 @@ impl<'a> BacklogCounter<'a> {
                 is_complete = false;
                 continue;
             };
+
             while from < end {
                 let request = ReadRequest {
                     tail: end,
@@ -168,6 +172,7 @@ impl<'a> BacklogCounter<'a> {
                     from = skipped_to;
                     continue;
                 }
+
                 if self.purpose == Purpose::Totals && admin.core.needs_store(id, from) {
                     is_complete = false;
                     let local_start = image
@@ -177,6 +182,7 @@ impl<'a> BacklogCounter<'a> {
                     from = local_start.unwrap_or(end);
                     continue;
                 }
+
                 if bytes_left == 0 {
                     return false;
                 }
@@ -187,11 +193,13 @@ impl<'a> BacklogCounter<'a> {
                     count.valid_until = Duration::ZERO;
                     break;
                 };
+
                 bytes_left = bytes_left.saturating_sub(bytes);
                 from = next;
                 tokio::task::yield_now().await;
             }
         }
+
         is_complete
     }
 
@@ -221,10 +229,12 @@ impl BacklogCount<'_> {
             Reading::Gap(next, _) if next > request.from => return Some((next, 0)),
             Reading::Gap(..) | Reading::Gone | Reading::Retry => return None,
         };
+
         if let (None, Some(rules)) = (&self.rights, &self.admin.rules) {
             let caller = entry.state.lock().caller().clone();
             self.rights = Some(rules.compile(&caller));
         }
+
         let image = deliverer.core.image();
         let how = deliverer.scan_of(&image, &topic.name, id);
         let mut scratch = Scratch::default();
@@ -237,6 +247,7 @@ impl BacklogCount<'_> {
                 .inspect(|qos| self.add(topic, id, record, *qos))
                 .is_some()
         };
+
         inspect(&how, &chunk, request.from, &mut String::new(), |record| {
             if !is_counted(record)
                 && let Some(alias) = record.alias()
@@ -263,13 +274,16 @@ impl BacklogCount<'_> {
         if qos == QoS::AtMostOnce || is_denied || message.has_expired(&core.env.timeline()) {
             return;
         }
+
         if let Some(seconds) = message.seconds_left(&core.env.timeline()) {
             // The seconds are rounded up.
             let left = Duration::from_secs(seconds.saturating_sub(1).into());
             self.valid_until = self.valid_until.min(core.env.uptime() + left);
         }
+
         self.backlog.messages += 1;
         self.backlog.payload_bytes += message.payload.len() as u64;
+
         let oldest = &mut self.backlog.oldest;
         let place = oldest.partition_point(|waiting| waiting.timestamp_ms <= message.timestamp_ms);
         if place < LISTED_MAX {
@@ -300,12 +314,14 @@ impl SessionAdmin {
             let own = state.subscriptions().values().filter(|one| one.is_plain());
             (own.cloned().collect::<Vec<_>>(), state.inbox().positions())
         };
+
         let deliverer = &self.delivery;
         let image = self.core.image();
         let mut found = Vec::new();
         let topics = deliverer
             .router
             .relevant_topics(&image, own.iter().map(|one| &*one.filter));
+
         for topic in topics
             .into_iter()
             .filter(|topic| deliverer.is_readable(topic))

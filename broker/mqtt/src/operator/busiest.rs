@@ -77,18 +77,21 @@ pub(super) async fn here(parts: &AdminParts, window_ms: u64, limit: usize) -> Ve
     let _permit = parts.rankings.0.acquire().await;
     let env = &parts.core.env;
     let node = parts.core.node_id().0;
+
     let mut runs = Vec::new();
     for entries in parts.sessions.sessions.entries.runs() {
         let samples: Vec<_> = entries.into_iter().filter_map(CounterSample::of).collect();
         runs.push((env.now(), samples));
         tokio::task::yield_now().await;
     }
+
     let mut busiest = BTreeMap::new();
     for (began, samples) in runs {
         match (began + Duration::from_millis(window_ms)).checked_sub(env.now()) {
             Some(left) => env.sleep(left).await,
             None => tokio::task::yield_now().await,
         }
+
         let elapsed = env.now().saturating_sub(began);
         for sample in samples {
             let after = sample.counters.read();
@@ -104,6 +107,7 @@ pub(super) async fn here(parts: &AdminParts, window_ms: u64, limit: usize) -> Ve
             busiest.insert(rank, sample.rate(after, elapsed, node));
         }
     }
+
     busiest.into_values().rev().collect()
 }
 

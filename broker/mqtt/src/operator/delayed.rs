@@ -266,11 +266,13 @@ impl MqttAdmin {
             Answer::Cancelled(cancelled, too_late) => Some((cancelled, too_late)),
             _ => None,
         });
+
         let before = done.cancelled + done.too_late;
         for (_, (cancelled, too_late)) in &answers.answered {
             done.cancelled += cancelled;
             done.too_late += too_late;
         }
+
         // No leader has reported on the remaining messages, so they are published by now, or their
         // leader is missing.
         let rest = ids
@@ -289,6 +291,7 @@ impl MqttAdmin {
                 )));
             }
         }
+
         done.too_late += rest;
         Ok(())
     }

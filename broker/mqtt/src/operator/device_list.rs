@@ -48,6 +48,7 @@ pub(super) async fn here(
         range,
     } = search;
     let scope = Scope::of(&of);
+
     // A search by address keeps a bounded number of ids, so the page must end at the last one.
     let mut last = None;
     let mut ids = match address {
@@ -58,6 +59,7 @@ pub(super) async fn here(
         }
         None => ClientIds::of_page(sessions, &of, scope, &range),
     };
+
     let env = &sessions.core.env;
     let deadline = env.now() + PAGE_TIME;
     let mut counter = BacklogCounter::new(sessions, Purpose::Listing);
@@ -77,6 +79,7 @@ pub(super) async fn here(
                 last_disconnect: None,
             });
         }
+
         if !collector.examine(&id, || device) {
             break;
         }
@@ -86,6 +89,7 @@ pub(super) async fn here(
         }
         tokio::task::consume_budget().await;
     }
+
     collector.finish()
 }
 

@@ -75,6 +75,7 @@ async fn run_pass(admin: &SessionAdmin) -> (Pass, CountInputs) {
     let mut counter = BacklogCounter::new(admin, Purpose::Totals);
     let mut offline = OfflineSessions::new(&admin.sessions);
     let mut pacer = Pacer::new(env, REST_FACTOR);
+
     while let Some(entries) = offline.step() {
         for entry in entries {
             let waiting = counter.waiting(&entry).await;
@@ -89,6 +90,7 @@ async fn run_pass(admin: &SessionAdmin) -> (Pass, CountInputs) {
         }
         pacer.rest().await;
     }
+
     (pass, counter.inputs)
 }
 
@@ -167,6 +169,7 @@ impl MqttAdmin {
                     age_ms: sum.age_ms.max(waiting.age_ms),
                 })
             });
+
             Ok(Fleet {
                 online: parts().map(|part| part.online).sum(),
                 offline: parts().map(|part| part.offline).sum(),

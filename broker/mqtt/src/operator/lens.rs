@@ -48,6 +48,7 @@ impl Lens {
                         the plain filter and a time to read from";
             return Err(Error::Invalid(text.to_owned()));
         }
+
         let rights = self.rights.as_ref();
         let allowed =
             rights.map_or_else(|| vec![filter.to_owned()], |rights| rights.narrow(filter));
@@ -57,6 +58,7 @@ impl Lens {
             let text = format!("{principal} is not allowed to subscribe to this filter");
             return Err(Error::Denied(text));
         }
+
         let parts = &self.parts;
         let image = &self.image;
         let topics = image

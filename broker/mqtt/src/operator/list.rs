@@ -118,6 +118,7 @@ pub(super) async fn subscriptions(
     let (last_id, last_filter) = split_subscription_key(range.after.as_deref().unwrap_or(""));
     let from = Bound::Included(last_id.max(client_id.unwrap_or("")));
     let mut ids = ClientIds::new(sessions, from, Scope::All);
+
     let mut collector = Collector::new(range.limit);
     let mut visited = 0;
     while let Some(id) = ids.next().await {
@@ -127,6 +128,7 @@ pub(super) async fn subscriptions(
         {
             break;
         }
+
         visited += 1;
         if let Some(topic) = topic
             && visited >= range.limit + ORDERED_MAX
@@ -139,6 +141,7 @@ pub(super) async fn subscriptions(
             ids.read = next.into_iter();
         }
     }
+
     collector.finish()
 }
 
@@ -160,6 +163,7 @@ async fn subscriptions_of(
             // A session without subscriptions also counts as work.
             return collector.examine(&subscription_key(id, &after), || None);
         };
+
         after.clone_from(&last.filter);
         let is_all = read.len() < STEP;
         for (subscription, filter) in read {
@@ -168,6 +172,7 @@ async fn subscriptions_of(
                 return false;
             }
         }
+
         if is_all {
             return true;
         }

@@ -224,12 +224,14 @@ impl MqttAdmin {
         Box::pin(async move {
             client_id.as_deref().map_or(Ok(()), check_client_id)?;
             topic.as_deref().map_or(Ok(()), check_topic)?;
+
             let mut range = paging.range()?;
             let sight = self.sight(caller);
             let limit = range.limit;
             if !sight.is_whole() {
                 range.limit = limit.max(SIFTED_MIN);
             }
+
             let mut examined = 0;
             // A cursor contains a filter, so a page must end at a filter that the caller may see,
             // if one is in reach.
@@ -244,6 +246,7 @@ impl MqttAdmin {
                 if sight.is_whole() {
                     return Ok(found);
                 }
+
                 found
                     .items
                     .retain(|subscription| sight.shows_filter(&subscription.filter));

@@ -96,6 +96,7 @@ impl<'a> OfflineSessions<'a> {
             if !keeping.keeps(stored) || !is_wanted(client, stored) {
                 continue;
             }
+
             // An entry is removed only after its records are applied, which the lock prevents.
             if let Some(entry) = self.sessions.entries.get(client) {
                 found.push(Found::Loaded(entry));
@@ -108,6 +109,7 @@ impl<'a> OfflineSessions<'a> {
                 break;
             }
         }
+
         found
     }
 }

@@ -53,6 +53,7 @@ fn properties_of(properties: Properties) -> Result<MessageProperties, Error> {
         correlation_data: correlation_data.transpose()?.map(Into::into),
         user: properties.user_properties,
     };
+
     let data = properties.correlation_data.as_deref().unwrap_or_default();
     let response_topic = properties.response_topic.as_deref();
     let problem = if properties.payload_format.is_some_and(|format| format > 1) {
@@ -143,9 +144,11 @@ impl MqttAdmin {
                 "the message is larger than the maximum packet size of {bytes_max} bytes"
             )));
         }
+
         let stored = Box::pin(self.append(caller, &publish));
         let stored = core.env.timeout(PUBLISH_WAIT, stored).await;
         stored.map_err(|_| unknown_outcome(&"timed out"))??;
+
         Ok(Published {
             payload_bytes: publish.payload.len(),
             warning: self.0.publisher.explain_invalid(&publish).await,
@@ -169,10 +172,12 @@ impl MqttAdmin {
             must_keep_retain: true,
             empty_is_tombstone: false,
         };
+
         // Subscribers that a change of the ACLs has just admitted get the message.
         if let Some(rules) = &parts.rules {
             rules.until_granted().await;
         }
+
         let retry_until = env.now() + PUBLISH_WAIT / 2;
         let enqueued = loop {
             match parts.publisher.append(sender, publish.clone()).await {
@@ -192,6 +197,7 @@ impl MqttAdmin {
                 }
             }
         };
+
         // Do not retry here, because another attempt could store the message twice.
         enqueued.stored().await.map_err(|error| match error {
             PublishError::Rejected(why) => self.rejected(caller, publish, why),

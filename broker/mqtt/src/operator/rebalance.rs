@@ -86,6 +86,7 @@ pub(super) async fn move_here(parts: &AdminParts, moves: &MoveClients) -> usize 
     let rate = parts.core.config.mqtt.drain_clients_per_s as usize;
     let count = moves.to.len().min(rate.div_ceil(STEPS_PER_SECOND));
     let chosen = choose(parts, moves.connected_by_ms, count).await;
+
     let batch_size = rate.div_ceil(BATCHES_PER_SECOND);
     let mut leaving = Vec::new();
     for (batch, targets) in chosen.chunks(batch_size).zip(moves.to.chunks(batch_size)) {
@@ -97,6 +98,7 @@ pub(super) async fn move_here(parts: &AdminParts, moves: &MoveClients) -> usize 
         let pause = Duration::from_secs_f64(batch.len() as f64 / rate as f64);
         env.sleep(pause).await;
     }
+
     let closed = async {
         for (entry, epoch) in &leaving {
             entry.until(|state| !state.is_connected(*epoch)).await;
@@ -129,9 +131,11 @@ impl MqttAdmin {
             if let Some(moves) = &step.disconnect {
                 self.check_moves(moves, step.run)?;
             }
+
             if let Some(run) = step.run {
                 self.renew_lease(run).await?;
             }
+
             let mut moved = 0;
             if let Some(moves) = step.disconnect {
                 self.audit(caller, "move-clients", "node", &moves.node.to_string());
@@ -141,6 +145,7 @@ impl MqttAdmin {
                     moved = count;
                 }
             }
+
             let answers = self.ask_all(Request::CountClients).await;
             let answers = answers.of(|answer| match answer {
                 Answer::ClientCount(count) => Some(count),

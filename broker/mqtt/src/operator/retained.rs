@@ -70,6 +70,7 @@ impl MqttAdmin {
             let parts = &self.0;
             let range = paging.range()?;
             let is_complete = self.load_retained(filter).await;
+
             let mut collector = Collector::new(range.limit);
             let sight = self.sight(caller);
             let mut after: Option<Arc<str>> = range.after.map(Arc::from);
@@ -88,6 +89,7 @@ impl MqttAdmin {
                 } else {
                     RETAINED_SCAN_STEP
                 };
+
                 let mut entries = found.entries.iter();
                 let has_room = entries.all(|entry| {
                     let item = || {
@@ -100,6 +102,7 @@ impl MqttAdmin {
                 let Some(next) = found.next.filter(|_| has_room) else {
                     break;
                 };
+
                 if examined >= EXAMINED_MAX {
                     collector.stop_at(&next);
                     break;
@@ -107,6 +110,7 @@ impl MqttAdmin {
                 after = Some(next);
                 tokio::task::yield_now().await;
             }
+
             let answers = Answers {
                 answered: vec![(parts.core.node_id().0, collector.finish())],
                 unreachable: incomplete(parts, is_complete),
@@ -237,10 +241,12 @@ impl MqttAdmin {
                 return Err(Error::Denied(text));
             }
         }
+
         let cleared = parts.retained.clear_certificate(certificate).await;
         cleared.map_err(|error| {
             Error::Unavailable(format!("failed to clear the certificate: {error}"))
         })?;
+
         self.audit(caller, "delete-retained", "mqtt", name);
         Ok(Published {
             warning: None,

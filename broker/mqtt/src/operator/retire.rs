@@ -39,6 +39,7 @@ pub(super) async fn here(
     {
         return Err(Error::Unavailable("the node may lack the ban".to_owned()));
     }
+
     let loaded = sessions.owners.apply_all_committed().await;
     let is_named = |user: &User| user.principal.name() == name;
     let is_own = |state: &SessionState| state.user().is_some_and(|user| is_named(user));
@@ -46,6 +47,7 @@ pub(super) async fn here(
     let stored = sessions.find_kept(|stored| stored.user().as_ref().is_some_and(is_named));
     let mut client_ids = BTreeSet::from_iter(stored.await);
     client_ids.extend(entries.iter().map(|entry| entry.client_id.clone()));
+
     let mut persistent = 0;
     for batch in Vec::from_iter(client_ids).chunks(ENDINGS_AT_ONCE) {
         let mut deletions = Vec::new();
@@ -58,12 +60,14 @@ pub(super) async fn here(
                 deletions.push(admin.delete_if(client_id, is_own));
             }
         }
+
         for deleted in join_all(deletions).await {
             deleted
                 .map_err(|error| Error::Unavailable(format!("failed to end a session: {error}")))?;
         }
         tokio::task::yield_now().await;
     }
+
     if !is_dry_run {
         for entry in entries {
             let pending = entry.state.lock().pending();
@@ -75,6 +79,7 @@ pub(super) async fn here(
         sessions.incidents.forget_user(user);
         sessions.devices.forget_user(user);
     }
+
     loaded.map_err(|code| Error::Unavailable(format!("some sessions are not loaded: {code}")))?;
     Ok(persistent)
 }

@@ -88,6 +88,7 @@ impl View {
         let in_flight = state.inbox().inflight_count();
         let offline_since_ms = state.offline_since_ms();
         let expiry_ms = (state.expiry_s() != u32::MAX).then(|| i64::from(state.expiry_s()) * 1000);
+
         let client = state.details().map(|details| api::Client {
             client_id: client_id.to_string(),
             node,
@@ -100,6 +101,7 @@ impl View {
             in_flight,
             queued: state.inbox().queued(),
         });
+
         api::Session {
             client_id: client_id.to_string(),
             node,
@@ -238,6 +240,7 @@ impl SessionAdmin {
         if loaded.is_some_and(|entry| !is_wanted(&entry.state.lock())) {
             return Ok(false);
         }
+
         let was_connected = self.kick(client_id).await;
         let mut entry;
         let control = loop {
@@ -256,6 +259,7 @@ impl SessionAdmin {
                 _ => break control,
             }
         };
+
         // The client may have connected again.
         let now_ms = || self.core.env.wall_ms();
         entry.state.lock().note_end("kicked", now_ms);
@@ -266,6 +270,7 @@ impl SessionAdmin {
             state.expire();
             state.epoch()
         };
+
         // The tombstones wait for the will, so a record says first that the session is over.
         let over = |state: &mut SessionState| {
             if state.is_stored() {

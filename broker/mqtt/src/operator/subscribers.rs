@@ -43,6 +43,7 @@ pub(super) async fn first(
             found.pop_last();
         }
     };
+
     for entries in sessions.entries.runs() {
         for entry in entries {
             let state = entry.state.lock();
@@ -56,6 +57,7 @@ pub(super) async fn first(
         }
         tokio::task::yield_now().await;
     }
+
     let mut offline = OfflineSessions::new(sessions);
     loop {
         let step = offline.step_where(|id, stored| {
@@ -69,5 +71,6 @@ pub(super) async fn first(
         }
         tokio::task::yield_now().await;
     }
+
     found.into_iter().collect()
 }

@@ -100,11 +100,13 @@ impl MqttAdmin {
                 events.extend(recorded.events);
             }
             events.sort_by_key(|event| event.time_ms);
+
             self.withhold_content(caller, &mut events);
             let sight = self.sight(caller);
             for event in &mut events {
                 sight.hide_names(event);
             }
+
             let page = Page {
                 items: events,
                 next: (!is_over).then(|| encode_cursor(&cursor)),
@@ -131,6 +133,7 @@ impl MqttAdmin {
         let Some(rules) = &parts.rules else { return };
         let rights = rules.compile(caller);
         let image = parts.core.image();
+
         for message in events.iter_mut().filter_map(|event| event.message.as_mut()) {
             let name = message.topic.as_str();
             let is_allowed = topic::is_legal_name(name) && {

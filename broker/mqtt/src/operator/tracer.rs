@@ -220,6 +220,7 @@ impl Tracer {
             let text = format!("{TRACES_MAX} traces are running, which is the limit");
             return Err(Error::Exhausted(text));
         }
+
         let ring = Ring {
             identity,
             client_id: trace.client_id.clone(),
@@ -232,6 +233,7 @@ impl Tracer {
         traces.insert(trace.id.clone(), ring);
         self.mask.fetch_or(bit(&trace.client_id), Ordering::Relaxed);
         drop(traces);
+
         let tracer = self.clone();
         let id = trace.id.clone();
         let stop = core.stop.clone();

@@ -91,6 +91,7 @@ impl MqttAdmin {
         let level = topic[parent_bytes..].split('/').next().unwrap_or_default();
         let name = &topic[..parent_bytes + level.len()];
         let below = format!("{name}/");
+
         let mut own = retained.page(name, None, 1).await.map_err(unreadable)?;
         own.entries.retain(|entry| sight.shows(&entry.topic));
         let branch = |has_children| Branch {
@@ -101,6 +102,7 @@ impl MqttAdmin {
                 .first()
                 .map(|entry| Retained::of(&self.0, entry)),
         };
+
         if name.len() == topic.len() {
             // Siblings such as `a-b` sort between `a` and `a/b`.
             let (child, stopped_at) =
@@ -108,6 +110,7 @@ impl MqttAdmin {
             let has_children = child.or(stopped_at).is_some();
             return Ok((Some(branch(has_children)), name.to_owned()));
         }
+
         // Only a level that begins with this character sorts after the skip.
         let skipped = format!("{below}{}", char::MAX);
         let is_listed =

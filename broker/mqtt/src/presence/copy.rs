@@ -110,6 +110,7 @@ async fn read(
         let partition = core.partition_name(id);
         tracing::error!(%partition, %from, %error, "skipped corrupt records; presence events among them are lost");
     };
+
     let read = Read {
         from,
         bytes_max: FOLLOW_READ_BYTES,
@@ -125,6 +126,7 @@ async fn read(
         }
         Err(_) => return from,
     };
+
     let limit = core.config.storage.decompressed_batch_bytes_max;
     for (_, batch) in chunk.batches.into_iter().flat_map(Batches::new).flatten() {
         let Ok(opened) = records(&batch, limit).inspect_err(|error| skipped(error)) else {
@@ -140,6 +142,7 @@ async fn read(
             }
         }
     }
+
     chunk.next.max(from)
 }
 
@@ -234,6 +237,7 @@ impl<'a> CopyTerm<'a> {
         let stamp = stamp.and_then(|value| CopyStamp::decode(&value));
         let stamp = stamp.filter(|stamp| stamp.source == self.source.topic);
         self.next = stamp.map_or(self.next, |stamp| stamp.next);
+
         if let Some(client) = record.key.and_then(|key| std::str::from_utf8(key).ok()) {
             let id = stamp.map_or(ConnectionId::FOREIGN, |stamp| stamp.id);
             self.ledger
@@ -326,11 +330,13 @@ impl<'a> CopyTerm<'a> {
         if outputs.is_empty() {
             return Ok(());
         }
+
         for output in &outputs {
             if let Some(value) = &output.value {
                 self.reporter.track_loss(&output.client, value);
             }
         }
+
         let source = self.source.topic;
         let next = self.next;
         let now = TimestampMs(self.core.env.wall_ms());
@@ -342,6 +348,7 @@ impl<'a> CopyTerm<'a> {
             (record, now)
         };
         let records = outputs.into_iter().map(encode).collect();
+
         let ack = Ack::Durable;
         self.check()?;
         let ticket = self.target.append(Append::Records { records, ack }).await?;
@@ -364,6 +371,7 @@ impl<'a> CopyTerm<'a> {
         let core = self.core;
         let target = self.target.id();
         self.end_lost(reader).await?;
+
         let partitions = self
             .reporter
             .sessions
@@ -383,6 +391,7 @@ impl<'a> CopyTerm<'a> {
             self.ledger.forget(client);
             self.append_if_full().await?;
         }
+
         if core.env.now() >= self.next_expiry {
             let retention_ms = core.config.mqtt.presence_retention_ms;
             let since_ms = core.env.deletion_timeline().cutoff_ms(retention_ms);
@@ -393,6 +402,7 @@ impl<'a> CopyTerm<'a> {
             let retention = Duration::from_millis(retention_ms.unsigned_abs());
             self.next_expiry = core.env.now() + retention.min(EXPIRY_INTERVAL);
         }
+
         self.append().await?;
         if self.reporter.position(target) < self.worth_recording {
             // If this record is not stored, the next tick writes another.
@@ -400,6 +410,7 @@ impl<'a> CopyTerm<'a> {
             let record = position(target.topic, self.next);
             drop(store.append_anywhere(target.index, vec![record]).await);
         }
+
         self.next_tick = core.env.now() + TICK;
         Ok(())
     }
@@ -417,6 +428,7 @@ impl<'a> CopyTerm<'a> {
         {
             return Ok(());
         }
+
         // First copy every event that such a node has reported.
         let Ok(end) = core.leader_end(self.source).await else {
             return Ok(());
@@ -424,6 +436,7 @@ impl<'a> CopyTerm<'a> {
         while self.next < end.min(reader.ends().committed_end) {
             self.copy(reader).await?;
         }
+
         // Fetch the image after the copy, because a node whose events are newer than the image
         // would seem to be gone.
         let Ok(Ok(image)) = core.env.timeout(APPLY_WAIT, core.newest_image()).await else {
@@ -432,6 +445,7 @@ impl<'a> CopyTerm<'a> {
         if self.next < end || !self.is_applied(self.next).await {
             return Ok(());
         }
+
         let owners = &self.reporter.sessions.owners;
         let lost = self.ledger.connected().filter(|(client, owner)| {
             !image.is_current(*owner)

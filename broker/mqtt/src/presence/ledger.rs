@@ -129,6 +129,7 @@ impl Ledger {
         } else if last != Some((id, true)) {
             return;
         }
+
         if record.event == PresenceEvent::Disconnected {
             self.push(id, record.ending(), now_ms);
         }
@@ -222,6 +223,7 @@ impl Ledger {
         if let Some(word) = reason.and_then(emqx_reason) {
             record.reason = Some(word.to_owned());
         }
+
         let client = record.clientid.clone();
         let value = record.to_json();
         let open = (record.event == PresenceEvent::Connected).then(|| Box::new(record));

@@ -211,11 +211,13 @@ impl Reporter {
             if let Err(error) = self.create_topic().await {
                 tracing::warn!(%error, "failed to create the presence topic; retrying");
             }
+
             let image = core.image();
             let is_wanted = core.wants_presence();
             if is_wanted && image.has_foreign_presence_topic() {
                 tracing::error!(error = %BrokerError::PresenceTopicTaken, "presence is off");
             }
+
             let topic = image.presence_topic();
             let id = topic.map(|topic| topic.id);
             if std::mem::replace(&mut copied_to, id) != id {
@@ -223,11 +225,13 @@ impl Reporter {
                     self.spawn(copy::run(self.clone(), partition));
                 }
             }
+
             let on = id.filter(|_| is_wanted);
             self.is_on.store(on.is_some(), Ordering::SeqCst);
             if std::mem::replace(&mut reported_to, on) != on && on.is_some() {
                 connections.report_connected().await;
             }
+
             self.lag.set(self.count_lag(&image));
             tokio::select! {
                 biased;

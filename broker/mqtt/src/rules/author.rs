@@ -54,15 +54,18 @@ impl Rules {
                 user_id: None,
             }))
         };
+
         // The rights from a login apply to this one message, so they are not cached.
         if author.login_rights.is_some() {
             return compile();
         }
+
         let key = (author.user.principal.clone(), author.client_id.clone());
         let known = self.authors.lock().0.get(&key).cloned();
         if let Some(known) = known.filter(|known| self.is_current(known)) {
             return known;
         }
+
         let rights = compile();
         let mut authors = self.authors.lock();
         if authors.0.len() >= AUTHOR_RIGHTS_MAX {

@@ -60,6 +60,7 @@ fn topic_to_read<'a>(rights: &MqttRights, message: &'a Message) -> Option<&'a st
     if !message.is_certificate {
         return Some(&message.topic);
     }
+
     sparkplug::birth_of(&message.topic).filter(|_| !rights.denies(Operation::Read, &message.topic))
 }
 

@@ -54,8 +54,10 @@ impl Broadcasts {
             properties,
             0,
         ));
+
         let mut latest = self.latest.lock();
         latest.insert(topic.to_owned(), message.clone());
+
         let mut found = Vec::new();
         {
             let trie = self.trie.read();
@@ -66,6 +68,7 @@ impl Broadcasts {
         // Several granted filters of one subscription may match.
         let mut seen = HashSet::new();
         found.retain(|(_, subscription)| seen.insert(Arc::as_ptr(subscription)));
+
         for (entry, subscription) in found {
             self.enqueue(&entry, delivery(&message, &subscription));
         }

@@ -145,6 +145,7 @@ impl Announcer {
             return false;
         };
         withhold_retained(&self.core, None, &mut page.entries);
+
         let mut state = session.state.lock();
         let certificate = page.entries.pop().filter(|entry| {
             state.is_online()
@@ -156,6 +157,7 @@ impl Announcer {
         else {
             return true;
         };
+
         let token = Token {
             origin: Origin::Retained(None),
             partition: certificate.partition,
@@ -164,6 +166,7 @@ impl Announcer {
         let delivery = Delivery::new(certificate.message, &subscription.options, token);
         let is_queued = state.queue(delivery);
         drop(state);
+
         if is_queued {
             session.notify.notify_one();
         }

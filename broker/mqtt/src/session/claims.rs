@@ -126,6 +126,7 @@ impl Claims {
             }
             claimed.map_err(|error| append_error(&error))?;
         }
+
         entry.state.lock().note_claimed_for(user.cloned());
         Ok(())
     }
@@ -153,6 +154,7 @@ impl Claims {
             state if state.is_gone() || state.claim().is_some() => return true,
             state => state.claimed_for().cloned(),
         };
+
         let claim = Claim {
             term: 1,
             owner: self.core.me(),
@@ -164,6 +166,7 @@ impl Claims {
             entry.state.lock().note_claim_enqueued(claim);
             ticket.await
         };
+
         match claimed.await {
             Ok(_) => entry.state.lock().note_claimed(claim, user),
             Err(AppendError::InvalidProducerEpoch) => self.lose(entry),

@@ -66,6 +66,7 @@ impl SessionPlan {
         let Some(place) = self.place_of(subscriber, partition) else {
             return;
         };
+
         let offset = record.scanned.offset;
         let message = record.message(&entry.client_id);
         let deliveries = &mut self.streams[place].1;

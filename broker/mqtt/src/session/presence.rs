@@ -67,6 +67,7 @@ impl ConnectionEvents {
     fn beginning(&self, entry: &SessionEntry, state: &SessionState) -> Option<Event> {
         let details = state.details()?;
         let arrival = details.arrival?;
+
         let principal = &state.caller().principal;
         let owner = self.core.me();
         let number = self.sessions.next_number();
@@ -74,6 +75,7 @@ impl ConnectionEvents {
             3 => "MQIsdp",
             _ => "MQTT",
         };
+
         let record = Presence {
             event: PresenceEvent::Connected,
             node: owner.broker.0,
@@ -94,6 +96,7 @@ impl ConnectionEvents {
             disconnected_at: None,
             reason: None,
         };
+
         let id = ConnectionId { owner, number };
         Some(Event { id, record })
     }

@@ -58,6 +58,7 @@ struct DecoderTerm<'a> {
 pub(crate) fn start_decoder(parts: &Arc<StartFinder>) -> Result<(), BrokerError> {
     let core = &parts.core;
     let metrics = DecoderMetrics::new(core)?;
+
     let output = core.config.mqtt.sparkplug_metrics_topic.clone();
     if let Some(output) = output.filter(|_| !core.is_gateway()) {
         let decoder = Decoder {
@@ -165,6 +166,7 @@ impl DecoderTerm<'_> {
         if let Some(output) = output {
             self.output.mark(&output).await?;
         }
+
         for id in self.decoder.partitions() {
             sources.entry(id).or_default();
         }
@@ -172,6 +174,7 @@ impl DecoderTerm<'_> {
             .values()
             .map(|source| source.tables.memory_bytes())
             .sum();
+
         for id in Vec::from_iter(sources.keys().copied()) {
             if parts.core.image().partition(id).is_none() {
                 self.clear(sources.entry(id).or_default());
@@ -205,6 +208,7 @@ impl DecoderTerm<'_> {
         {
             return Some(());
         }
+
         self.clear(source);
         let thinned = core
             .image()
@@ -218,6 +222,7 @@ impl DecoderTerm<'_> {
             self.clear(sources.get_mut(&id)?);
             return None;
         }
+
         sources.get_mut(&id)?.cursor = Some(Cursor {
             next,
             complete_from: Offset::ZERO,
@@ -283,6 +288,7 @@ impl DecoderTerm<'_> {
         let Some(cursor) = source.cursor.filter(|_| source.is_open) else {
             return Ok(false);
         };
+
         let Some(page) = source
             .reader
             .read(&parts.delivery, id, cursor, &self.more)
@@ -290,6 +296,7 @@ impl DecoderTerm<'_> {
         else {
             return Ok(false);
         };
+
         for (message, complete_from) in &page.messages {
             let decoded = self.apply(message, *complete_from, sources).await;
             let mut allowance = allowance_of(&message.payload);
@@ -303,6 +310,7 @@ impl DecoderTerm<'_> {
                 tracing::warn!(topic = %message.topic, error = %Error::TooLarge, "skipped Sparkplug metrics");
             }
         }
+
         if page.end.complete_from > cursor.complete_from && self.may_warn() {
             tracing::warn!(
                 partition = %parts.core.partition_name(id), end = %page.end.complete_from,
@@ -326,6 +334,7 @@ impl DecoderTerm<'_> {
         let Some(topic) = Topic::parse(&message.topic) else {
             return Some(Decoded::default());
         };
+
         let tables = &mut sources.get_mut(&message.partition)?.tables;
         self.tables_bytes -= tables.memory_bytes();
         let mut taken = std::mem::take(tables);
@@ -342,12 +351,14 @@ impl DecoderTerm<'_> {
         let decoded;
         (*tables, decoded) = applying.await??;
         self.tables_bytes += tables.memory_bytes();
+
         if self.tables_bytes > TABLES_BYTES_MAX {
             let mut all = Vec::from_iter(sources.values_mut().map(|source| &mut source.tables));
             let living = shrink_together(&mut all, TABLES_BYTES_MAX - TABLES_SLACK_BYTES);
             metrics.tables_full.inc_by(living);
             self.tables_bytes = all.iter().map(|tables| tables.memory_bytes()).sum();
         }
+
         decoded
             .skipped
             .iter()

@@ -144,8 +144,10 @@ impl<'a> Output<'a> {
         if self.waiting.is_empty() {
             return Ok(());
         }
+
         let topic = self.topic().await?;
         self.mark(&topic).await?;
+
         let now = TimestampMs(self.core.env.wall_ms());
         let mut batches = BTreeMap::<PartitionIndex, Vec<_>>::new();
         for (key, record) in &self.waiting {
@@ -155,6 +157,7 @@ impl<'a> Output<'a> {
                 .or_default()
                 .push((record.clone(), now));
         }
+
         let mut tickets = Vec::new();
         for (index, records) in batches {
             let writer = self.core.queued_writer(PartitionId {
@@ -172,6 +175,7 @@ impl<'a> Output<'a> {
         for ticket in tickets {
             ticket.await.map_err(|error| code_of(&error))?;
         }
+
         self.metrics.written.inc_by(self.waiting.len() as u64);
         self.waiting.clear();
         self.bytes = 0;

@@ -63,11 +63,13 @@ impl SourceReader {
             self.0 = Some((reader, Box::new(subscription)));
         }
         let (reader, _) = self.0.as_ref()?;
+
         let from = cursor.next;
         let end = reader.ends().stable_end;
         if from >= end {
             return None;
         }
+
         let known = core.image().version;
         let read = Read {
             from,
@@ -83,6 +85,7 @@ impl SourceReader {
         if !deliverer.router.knows_changes(id, known).await {
             return None;
         }
+
         let image = core.image();
         let scan = deliverer.scan_in(&image, id)?;
         let mut passable = passable_batches(&chunk).peekable();
@@ -97,6 +100,7 @@ impl SourceReader {
             }
             cursor.next = offset;
         };
+
         let mut messages = Vec::new();
         let mut bytes = 0;
         let mut reached = chunk.next;
@@ -115,6 +119,7 @@ impl SourceReader {
             ControlFlow::Continue(())
         });
         skip_to(&mut cursor, reached);
+
         Some(SourcePage {
             messages,
             end: cursor,

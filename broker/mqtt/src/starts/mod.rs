@@ -388,6 +388,7 @@ impl StartFinder {
             let start = self.retained.start_of(topic, partition, end).await;
             return Start::at(partition, start);
         }
+
         let found = if !is_leader_silent || reader.local().is_some() {
             Box::pin(reader.open_transactions(end)).await
         } else {
@@ -397,6 +398,7 @@ impl StartFinder {
         let Some(OpenAtEnd { end, transactions }) = found else {
             return Start::at(partition, stable);
         };
+
         let firsts = transactions.iter().map(|(_, first)| *first);
         let offset = firsts.min().unwrap_or(end);
         let open = transactions
@@ -438,6 +440,7 @@ impl StartFinder {
         if passed <= ends.committed_end && !may_lag {
             return (ends.committed_end, ends.stable_end);
         }
+
         let mut limit = ends.log_end;
         // Without the leader, only a transaction that is known here counts.
         let mut open_from = Some(ends.stable_end).filter(|at| *at < ends.committed_end);
@@ -449,6 +452,7 @@ impl StartFinder {
             Ok(led) => (limit, open_from) = (led.committed_end, Some(led.stable_end)),
             Err(_) => *is_leader_silent = matches!(self.core.leader(id), Leader::At(_)),
         }
+
         let end = ends.committed_end.max(passed.min(limit));
         (end, open_from.unwrap_or(end))
     }

@@ -53,9 +53,11 @@ impl StartFinder {
         let is_ruled_out = |filter: &str, topic: &Topic| {
             topic.name == OVERFLOW_TOPIC && self.router.has_never_overflowed(image, filter)
         };
+
         let mut ruled_out = BTreeSet::new();
         let mut partitions = BTreeSet::new();
         let mut levels = BTreeSet::new();
+
         let births = filters
             .iter()
             .flat_map(|filter| sparkplug::births_behind(filter));
@@ -69,6 +71,7 @@ impl StartFinder {
             if exact.is_some_and(topic::is_reserved) {
                 continue;
             }
+
             let (level, key) = topic::split_first_level(filter);
             if let Some(id) = exact.and_then(|name| self.publisher.known_partition(image, name)) {
                 partitions.insert(id);
@@ -94,6 +97,7 @@ impl StartFinder {
                 }
             }
         }
+
         for topic in self.router.relevant_topics(image, levels.iter().copied()) {
             for &level in levels.iter().filter(|&&level| may_hold(level, topic)) {
                 if !is_ruled_out(level, topic) {

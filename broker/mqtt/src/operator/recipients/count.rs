@@ -99,6 +99,7 @@ pub(crate) async fn here(
         group_bytes: 0,
         found: NodeRecipients::default(),
     };
+
     let sessions = &parts.sessions.sessions;
     let mut loaded = sessions.entries.runs();
     let mut offline = OfflineSessions::new(sessions);
@@ -114,6 +115,7 @@ pub(crate) async fn here(
         }
         tokio::task::yield_now().await;
     }
+
     count.found.near_misses = count
         .near_misses
         .into_iter()
@@ -166,6 +168,7 @@ impl RecipientCount<'_> {
         if state.is_over() || state.is_released() {
             return;
         }
+
         let all = state.subscriptions().values();
         let matching: Vec<_> = all
             .filter(|one| self.examine(&one.filter) && !state.is_outside(self.topic))
@@ -174,9 +177,11 @@ impl RecipientCount<'_> {
         if matching.is_empty() || !self.counted.insert(entry.client_id.clone()) {
             return;
         }
+
         let is_online = state.is_online();
         let caller = state.caller().clone();
         drop(state);
+
         let rights = self.rules.map(|rules| rules.compile(&caller));
         let mut has_own_copy = false;
         let mut is_member = false;
@@ -191,6 +196,7 @@ impl RecipientCount<'_> {
                 None => has_own_copy = true,
             }
         }
+
         if has_own_copy && is_online {
             self.found.online += 1;
         } else if has_own_copy {

@@ -45,6 +45,7 @@ fn explain(
         (_, Some(one)) => format!("{bound}{count} sessions, such as '{}'", one.client_id),
         (_, None) => format!("{bound}{count} sessions"),
     };
+
     Some(match miss {
         Miss::Access => format!("the topic config mqtt.access withholds it from {sessions}"),
         Miss::Acl => format!("the ACLs withhold it from {sessions}"),

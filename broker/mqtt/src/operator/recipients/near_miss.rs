@@ -39,6 +39,7 @@ pub(super) fn mistake(filter: &str, name: &str) -> Option<Mistake> {
             }
         }
     }
+
     match misspelt {
         Some((level, typed)) => edits(level, typed).map(Mistake::Spelling),
         None => (!topic::matches(filter, name)).then_some(Mistake::Form),

@@ -87,6 +87,7 @@ impl MqttAdmin {
                     "shared subscriptions are not measured until the whole cluster is upgraded";
                 return Err(Error::Unavailable(text.to_owned()));
             }
+
             let sight = self.sight(caller);
             let is_selected = |name: &Arc<str>| {
                 let filter = filter_of(name);
@@ -98,6 +99,7 @@ impl MqttAdmin {
                 cursor: None,
                 limit: range.limit.min(MEASURED_MAX),
             };
+
             let names = self.0.share_lag.coordinator.stored_names(usize::MAX);
             let page = capped.page(names.into_iter().filter(is_selected), ToString::to_string)?;
             let mut page = page.filter_map(|name| Some(unmeasured(format!("{PREFIX}{name}"))));
@@ -166,6 +168,7 @@ impl MqttAdmin {
         let name = filter.strip_prefix(PREFIX)?;
         let position = sampler.coordinator.position(name)?;
         let reader = UnfinishedReader::new(&self.0.sessions, name, &position);
+
         let mut bytes_left = COUNT_BYTES_MAX;
         let mut lag_time = LagTime::ZERO;
         let mut waiting = MessageCount {
@@ -178,6 +181,7 @@ impl MqttAdmin {
                 lag_time.complete = false;
                 continue;
             };
+
             if core.env.now() >= count_until {
                 bytes_left = 0;
             }
@@ -187,6 +191,7 @@ impl MqttAdmin {
             waiting.complete &= found.rest.is_empty();
             lag_time = lag_time.longest(found.lag_time(&core.env.timeline()));
         }
+
         Some(SharedSubscription {
             filter: filter.to_owned(),
             node: Some(core.node_id().0),

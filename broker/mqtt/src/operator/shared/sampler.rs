@@ -179,6 +179,7 @@ impl ShareLagSampler {
                 return LagTime::since(timestamp, &core.env.timeline());
             }
         }
+
         let found = reader.read(progress, from..range.end, 0).await;
         let offset = found.first.map_or(found.rest.start, |first| first.offset);
         let lifetime = found.first.and_then(|first| first.lifetime);
@@ -186,6 +187,7 @@ impl ShareLagSampler {
         if !core.needs_store(id, offset) {
             valid_for = valid_for.min(REREAD_INTERVAL);
         }
+
         let bookmark = Bookmark {
             start: range.start,
             counts_qos0: reader.counts_qos0(),
@@ -194,6 +196,7 @@ impl ShareLagSampler {
             valid_until: core.env.uptime().saturating_add(valid_for),
         };
         bookmarks.insert(id, bookmark);
+
         found.lag_time(&core.env.timeline())
     }
 }

@@ -143,6 +143,7 @@ impl<'a> UnfinishedReader<'a> {
             bytes_read: 0,
             rest: range,
         };
+
         let mut retries = 0;
         while core
             .image()
@@ -161,6 +162,7 @@ impl<'a> UnfinishedReader<'a> {
                 core.env.sleep(RETRY_PAUSE).await;
             }
         }
+
         found.rest.start = found.rest.start.max(found.rest.end);
         found
     }
@@ -192,6 +194,7 @@ impl<'a> UnfinishedReader<'a> {
         let Some(how) = self.admin.delivery.scan_in(&image, progress.partition) else {
             return;
         };
+
         found.bytes_read += chunk.bytes;
         inspect(
             &how,
@@ -205,6 +208,7 @@ impl<'a> UnfinishedReader<'a> {
                 if is_withheld || is_finished || !self.matches(progress.partition, record) {
                     return ControlFlow::Continue(());
                 }
+
                 let batch = &Bytes::new();
                 let (message, _) = record.view.message(record.topic, &Source { batch });
                 let is_kept = message.qos > QoS::AtMostOnce || self.counts_qos0();

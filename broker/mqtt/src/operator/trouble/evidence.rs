@@ -94,6 +94,7 @@ impl Evidence {
         if admin.core.image().feature_level >= FeatureLevel::V6 {
             evidence.failure = incidents.failure(client_id);
         }
+
         // The session is read first, because a connection's end is noted before the session ends.
         if let Some(view) = admin.view(client_id, Scope::All) {
             evidence.add_session(admin, &view.entry, is_diagnosis).await;
@@ -102,6 +103,7 @@ impl Evidence {
             // A recent note may belong to a connection that is still being set up.
             incidents.forget_withholding(client_id, admin.core.env.wall_ms() - RECENT_MS);
         }
+
         evidence.ends = incidents.ends(client_id);
         evidence.early_losses = incidents.early_losses(client_id);
         evidence.loss = incidents.loss(client_id);
@@ -114,6 +116,7 @@ impl Evidence {
                 host: None,
             });
         }
+
         evidence.is_known().then_some(evidence)
     }
 
@@ -138,12 +141,14 @@ impl Evidence {
             // A recent entry may be a failure that has happened since the check.
             incidents.forget_failure(&entry.client_id, admin.core.env.wall_ms() - RECENT_MS);
         }
+
         let withholding = incidents.withholding(&entry.client_id);
         let listed = if is_diagnosis || withholding.is_some() {
             subscriptions(admin, entry).await
         } else {
             Vec::new()
         };
+
         if let Some(connected_at_ms) = self.connected_at_ms {
             let pause = incidents.pause(&entry.client_id);
             self.pause = pause.filter(|pause| pause.at_ms >= connected_at_ms);
@@ -160,6 +165,7 @@ impl Evidence {
             let first = listed.first().filter(|first| first.grant != Grant::Allowed);
             self.withheld = first.cloned().or(rejected).map(without_long_names);
         }
+
         if is_diagnosis {
             self.subscriptions = listed;
         }

@@ -170,6 +170,7 @@ impl MqttAdmin {
             let text = "this state is not listed until the whole cluster is upgraded";
             return Err(Error::Unavailable(text.to_owned()));
         }
+
         let request = TroubleRequest::Suspects {
             states: states.clone(),
             prefix: of.prefix.clone(),
@@ -181,6 +182,7 @@ impl MqttAdmin {
         });
         let suspects = page::merge(scans, SUSPECTS_PER_PAGE).filter_map(|suspect| Some(suspect.0));
         let found = inquiry.evidence(suspects.items.clone(), false).await;
+
         let sight = self.sight(caller);
         let now_ms = self.0.core.env.wall_ms();
         let mut page = Page::of(Vec::new(), suspects.next);
@@ -202,6 +204,7 @@ impl MqttAdmin {
                 });
             }
         }
+
         if !outdated.is_empty() {
             inquiry.ask(TroubleRequest::Forget(outdated)).await;
         }

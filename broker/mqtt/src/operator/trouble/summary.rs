@@ -108,6 +108,7 @@ impl MqttAdmin {
             limit: SUSPECTS_PER_PAGE,
         };
         let recent_ms = Some(self.0.core.env.wall_ms() - LOSS_WAVE_MS);
+
         let mut devices = 0;
         let mut recent = 0;
         for _ in 0..COUNTED_PAGES_MAX {
@@ -125,6 +126,7 @@ impl MqttAdmin {
                 break;
             }
         }
+
         let complete = paging.cursor.is_none();
         let count = TroubleCount {
             state,

@@ -70,11 +70,13 @@ fn unstable(evidence: &Evidence, now_ms: i64) -> Option<DeviceVerdict> {
     if evidence.connected_at_ms.is_none() && now_ms - last.at_ms > GONE_MS {
         return None;
     }
+
     let window = span(RECENT_MS);
     let recent = evidence
         .ends
         .iter()
         .filter(|end| now_ms - end.at_ms <= RECENT_MS);
+
     let takeovers: Vec<_> = recent
         .clone()
         .filter(|end| end.reason == TAKEN_OVER)
@@ -90,6 +92,7 @@ fn unstable(evidence: &Evidence, now_ms: i64) -> Option<DeviceVerdict> {
         );
         return Some(verdict(DeviceState::SharedId, last.at_ms, text));
     }
+
     let count = recent.count();
     (count >= FLAPS_MIN).then(|| {
         let reason = reasons::of_disconnect(&last.reason);
@@ -188,6 +191,7 @@ fn withheld(evidence: &Evidence) -> Option<DeviceVerdict> {
     } else {
         "the ACLs"
     };
+
     let text = format!("Online, but {cause} withhold {effect}.");
     Some(verdict(
         DeviceState::Withheld,
@@ -210,6 +214,7 @@ fn offline(evidence: &Evidence, now_ms: i64) -> DeviceVerdict {
             text: "Offline, and no node remembers why.".to_owned(),
         };
     };
+
     let age = span(now_ms - last.at_ms);
     let reason = reasons::of_disconnect(&last.reason);
     if is_loss(&last.reason) {

@@ -240,8 +240,10 @@ impl Checkpoints {
         if now < self.next_look {
             return None;
         }
+
         let online = u32::try_from(self.sessions.online.len()).unwrap_or(u32::MAX);
         self.next_look = now + PROGRESS_PAUSE + PROGRESS_PAUSE_PER_SESSION * online;
+
         let mut dispatchers = self.delivery.dispatchers.all();
         dispatchers.retain(|dispatcher| {
             let done = dispatcher.tail.done();
@@ -252,9 +254,11 @@ impl Checkpoints {
             // A successor of a dispatcher may have started lower, at a replica that lags.
             *highest == done
         });
+
         let image = core.image();
         self.highest.retain(|id, _| image.partition(*id).is_some());
         dispatchers.retain(|one| self.highest.contains_key(&one.tail.partition()));
+
         let worthwhile = PROGRESS_RECORDS_PER_PARTITION * dispatchers.len() as i64;
         if self.unwritten == 0 {
             self.written_at = now;
@@ -340,10 +344,12 @@ impl Checkpoints {
             pace(count).await;
             writes.push(self.write_session(entry, may_refer).await);
         }
+
         let mut failed = BTreeSet::new();
         if !may_refer {
             return failed;
         }
+
         let env = &self.core.env;
         let deadline = env.now() + DURABLE_WAIT;
         for SessionWrite {
@@ -358,12 +364,14 @@ impl Checkpoints {
                 Some(ticket) => matches!(env.timeout(left, ticket).await, Ok(Ok(_))),
                 None => false,
             };
+
             let may_be_referring =
                 summary.is_some() || (!is_durable && self.referrers.contains_key(&entry.number));
             if !may_be_referring {
                 self.referrers.remove(&entry.number);
                 continue;
             }
+
             if !is_durable {
                 failed.insert(index);
             }
@@ -388,6 +396,7 @@ impl Checkpoints {
             (state.epoch(), state.is_online(), is_wide)
         };
         let former = is_wide.then(|| self.writer.amendable(&entry)).flatten();
+
         // A session without a connection may be in the middle of a clean start, which deletes the
         // session's records.
         let control = (!is_online).then(|| entry.control.try_lock());
@@ -397,6 +406,7 @@ impl Checkpoints {
             if !state.is_online() && !matches!(control, Some(Ok(_))) {
                 return Vec::new();
             }
+
             summary = SessionSummary::of(state, generation).filter(|_| may_refer);
             if let (Some(summary), Some(former)) = (&mut summary, &former)
                 && former.generation == generation
@@ -406,6 +416,7 @@ impl Checkpoints {
                     return vec![amended];
                 }
             }
+
             state.forget_amendable();
             let mut record = state.outbound_record();
             if let Some(SessionSummary { reference, .. }) = &mut summary {
@@ -417,6 +428,7 @@ impl Checkpoints {
             }
             vec![encode::outbound_of(&entry.client_id, state, &record)]
         };
+
         let written = self
             .writer
             .write_with(&entry, epoch, is_wide, outbound)
@@ -425,6 +437,7 @@ impl Checkpoints {
         if let Err(error @ PublishError::Transient(_)) = &written {
             tracing::debug!(%error, "failed to checkpoint session offsets");
         }
+
         let (ticket, records) = written.ok().flatten().unzip();
         if is_tracked
             && let Some(summary) = &summary
@@ -442,6 +455,7 @@ impl Checkpoints {
             };
             entry.state.lock().keep_amendable(epoch, checkpoint);
         }
+
         SessionWrite {
             entry,
             summary,
@@ -494,6 +508,7 @@ impl Checkpoints {
                 indexes.insert(referrer.index);
             }
         }
+
         let mut record = ProgressRecord {
             generation: 0,
             passed,
@@ -508,6 +523,7 @@ impl Checkpoints {
                 };
                 tickets.push(store.append_anywhere(index, vec![progress]).await.ok());
             }
+
             let mut is_complete = failed.is_empty();
             for ticket in tickets {
                 let is_durable = match ticket {
@@ -519,6 +535,7 @@ impl Checkpoints {
             }
             is_complete
         };
+
         if matches!(core.env.timeout(DURABLE_WAIT, writing).await, Ok(true)) {
             self.unwritten = 0;
             self.written_at = core.env.now();

@@ -80,6 +80,7 @@ impl Keeper {
         for loaded in loads {
             loaded.cancelled().await;
         }
+
         let parts = self.sessions.owners.parts();
         let private = parts
             .iter()
@@ -87,6 +88,7 @@ impl Keeper {
         for part in private.collect::<Vec<_>>() {
             self.attend(part, ALWAYS..=ALWAYS).await;
         }
+
         let store = &self.sessions.store;
         if !parts.iter().all(|part| store.is_only_here(part.index)) {
             self.core.set_loading_sessions(true);
@@ -171,6 +173,7 @@ impl Keeper {
                 seen = cluster_view.filter(|_| is_done);
                 sweep_due_at = now + sweep_pause(now - changed_at, self.sessions.stored_online());
             }
+
             for part in self.sessions.owners.parts() {
                 if !self.attend(part, earliest..=self.core.env.wall_ms()).await {
                     seen = None;
@@ -180,6 +183,7 @@ impl Keeper {
             if has_changed && self.rules.is_some() && !self.end_removed().await {
                 seen = None;
             }
+
             tokio::select! {
                 biased;
                 changed = changes.changed() => if changed.is_err() { return },
@@ -201,11 +205,13 @@ impl Keeper {
         {
             return true;
         }
+
         let keeping = KeeperRule::of(&self.sessions, part);
         let is_sweep = *times.start() == ALWAYS && keeping.leads;
         if is_sweep && self.sessions.owners.apply_committed(part).await.is_err() {
             return false;
         }
+
         let mut from: Bound<Due> = Bound::Included((*times.start(), Arc::from("")));
         let mut is_done = true;
         loop {
@@ -219,6 +225,7 @@ impl Keeper {
                     return is_done;
                 };
                 from = Bound::Excluded(last.clone());
+
                 for (_, client) in step {
                     let is_wanted = |stored| keeping.keeps(stored) && stored.is_due(&time);
                     if known.session(client).is_some_and(is_wanted)
@@ -228,6 +235,7 @@ impl Keeper {
                     }
                 }
             }
+
             let adopt = |client: Arc<str>| {
                 let keeper = self.clone();
                 async move { keeper.adopt_due(&client).await }
@@ -280,6 +288,7 @@ impl Keeper {
         let _turn = self.sessions.owners.acquiring(client).lock().await;
         let part = self.sessions.owners.part_of(client);
         let keeping = KeeperRule::of(&self.sessions, part);
+
         // Check the entry before the table, because an entry's writes reach the table before the
         // entry is removed.
         let is_adoptable = self.sessions.entries.get(client).is_none() && {
@@ -290,6 +299,7 @@ impl Keeper {
         if !is_adoptable {
             return Ok(None);
         }
+
         let term = self
             .sessions
             .owners

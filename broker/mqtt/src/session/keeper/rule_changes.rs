@@ -57,6 +57,7 @@ impl Keeper {
                 let pause = REVOKE_PAUSE_MIN.max(spent * REVOKE_PAUSE_FACTOR);
                 self.core.env.sleep(pause).await;
             }
+
             let changed = tokio::select! {
                 biased;
                 changed = users.changed() => changed,

@@ -145,10 +145,12 @@ impl SessionLifecycle {
             claim = Some(new);
             may_have_records = !self.sessions.owners.has_only_claim(client);
         }
+
         let session = self.sessions.owners.session(client).unwrap_or_default();
         if session.claim != claim {
             return Err(ErrorCode::NotCoordinator);
         }
+
         let entry = match caller.filter(|_| session.is_fresh()) {
             Some(caller) => {
                 let id = self.core.env.random_uuid();
@@ -158,6 +160,7 @@ impl SessionLifecycle {
                 if let Some(claim) = claim {
                     state.note_claimed(claim, session.claimed_for);
                 }
+
                 let entry = Arc::new(SessionEntry::new(
                     self.sessions.next_number(),
                     client.clone(),
@@ -168,6 +171,7 @@ impl SessionLifecycle {
             }
             None => Box::pin(self.restore(client, session, former)).await,
         };
+
         // A later claim may have been admitted or applied before there was an entry to be lost.
         let newer = {
             let known = part.known.lock();
@@ -177,6 +181,7 @@ impl SessionLifecycle {
         if let Some(newer) = newer {
             self.claims.learned_claim(client, newer);
         }
+
         // The partition may have got another replica meanwhile.
         self.claims.register(&entry).await;
         Ok(entry)
@@ -193,6 +198,7 @@ impl SessionLifecycle {
         for origin in session.will_origins() {
             self.wills.losses.resolve(origin, former).await;
         }
+
         let mut state = self.sessions.rebuild(client, session);
         self.sessions.revoke(&mut state);
         let epoch = state.epoch();
@@ -202,6 +208,7 @@ impl SessionLifecycle {
         let elapsed_ms = state.offline_since_ms().map_or(0, age_ms);
         let elapsed_s = u32::try_from(elapsed_ms.max(0) / 1000).unwrap_or(u32::MAX);
         let due_wills = state.due_wills().to_vec();
+
         let entry = Arc::new(SessionEntry::new(
             self.sessions.next_number(),
             client.clone(),
@@ -213,6 +220,7 @@ impl SessionLifecycle {
         for due in due_wills {
             self.wills.wind_up_due(&entry, Some(due));
         }
+
         if expiry_s != u32::MAX && elapsed_s >= expiry_s {
             self.metrics.sessions_expired.inc_by((expiry_s > 0).into());
             self.end_session(&entry).await;

@@ -68,8 +68,10 @@ impl SessionLifecycle {
             self.end_session(entry).await;
             return None;
         }
+
         self.wills.wind_up(entry, None);
         self.joins.drop_empty(entry);
+
         // This write is not awaited. Without the write, a crash leaves an older checkpoint, which
         // only repeats QoS 1.
         let stored = self.writer.store_offline(entry, epoch).await;
@@ -81,6 +83,7 @@ impl SessionLifecycle {
                 "failed to persist offline session state"
             );
         }
+
         if delay_s == Some(0) {
             self.publish_pending_will(entry, epoch);
         }
@@ -190,15 +193,18 @@ impl SessionLifecycle {
             let is_claimed = state.claim().is_some();
             (state.epoch(), ending.will_to_publish, is_claimed)
         };
+
         let pending = self.wills.wind_up(entry, will);
         if pending.is_none() && !is_claimed {
             return self.remove_session(entry, epoch).await;
         }
+
         let entry = entry.clone();
         let is_only_claim = pending.is_none() && !entry.state.lock().has_records();
         if is_only_claim && !self.sessions.is_closing() {
             return self.remove_in_next_round(entry, epoch);
         }
+
         let lifecycle = self.clone();
         self.sessions.spawn_ending("mqtt session end", async move {
             if let Some(pending) = pending {
@@ -220,6 +226,7 @@ impl SessionLifecycle {
             (state.remove(&entry.client_id, epoch), state.claim())
         };
         let Some(keys) = keys else { return };
+
         let _unlist = Unlist {
             sessions: &self.sessions,
             entry,
@@ -227,6 +234,7 @@ impl SessionLifecycle {
         if keys.is_empty() {
             return;
         }
+
         let part = self.sessions.owners.part_of(&entry.client_id);
         if claim.is_none() {
             let ended = &mut part.known.lock().ended;
@@ -238,6 +246,7 @@ impl SessionLifecycle {
         if claim.is_none() {
             return self.forget_when_applied(entry, ticket);
         }
+
         // Wait for the tombstones to be applied, because the next claim must not find the old
         // records.
         match ticket.await {

@@ -141,6 +141,7 @@ impl SessionLifecycle {
         let Some(access) = self.core.access() else {
             return Ok(());
         };
+
         let user = user.cloned();
         let body = codec::encode(VERSION, &ReleaseRequest { client, user });
         let owner = claim.owner.broker;
@@ -153,6 +154,7 @@ impl SessionLifecycle {
                 tracing::debug!(%owner, %error, "session owner did not release the session; claiming it");
             }
         };
+
         let mut images = self.core.metadata.changes();
         let released_or_lost = async {
             tokio::select! {
@@ -173,6 +175,7 @@ impl SessionLifecycle {
         let Some(entry) = self.sessions.entries.get(client) else {
             return;
         };
+
         self.drain_connection(&entry, claimant).await;
         let control = entry.control.lock().await;
         {
@@ -181,6 +184,7 @@ impl SessionLifecycle {
                 return;
             }
         }
+
         // The write that takes a parkable session offline already holds the session's last state.
         let mut last_write = None;
         if self.fence(&entry) {
@@ -188,6 +192,7 @@ impl SessionLifecycle {
             let stored = self.leave(&entry, &Disconnect::LOST).await;
             last_write = stored.filter(|_| is_parkable);
         }
+
         let (epoch, will) = {
             let mut state = entry.state.lock();
             (state.epoch(), state.release())
@@ -197,6 +202,7 @@ impl SessionLifecycle {
         if let Some(pending) = pending {
             pending.wait().await;
         }
+
         if !entry.state.lock().is_persistent() {
             let _control = entry.control.lock().await;
             return self.remove_session(&entry, epoch).await;
@@ -207,6 +213,7 @@ impl SessionLifecycle {
                 return;
             }
         }
+
         let last = |state: &mut SessionState| {
             let mut records = entry.intent_tombstones(&state.unfinished_pubrels());
             records.push(encode::session(client, state));

@@ -201,6 +201,7 @@ impl<'a> Key<'a> {
             Self::Will { client, .. } => (WILL, client),
             Self::Vector { id } => return [&[VECTOR], &id.0[..]].concat().into(),
         };
+
         let mut writer = Writer::new(kind);
         writer.text(name);
         match self {
@@ -225,6 +226,7 @@ impl<'a> Key<'a> {
             let id = VectorId(reader.id()?);
             return Some(Self::Vector { id });
         }
+
         let name = reader.text()?;
         Some(match kind {
             SESSION => Self::Session { client: name },
@@ -286,6 +288,7 @@ impl SessionRecord {
         writer.optional(self.offline_since_ms, |w, since| {
             w.i64(since);
         });
+
         writer.optional(self.will.as_ref(), |w, will| {
             w.text(&will.topic).bytes(&will.payload);
             match self.will_intent {
@@ -302,6 +305,7 @@ impl SessionRecord {
             w.u32(will.delay_s);
             will.properties.write(w);
         });
+
         if let Some((user, address)) = &self.user {
             user.write(&mut writer);
             match address {

@@ -128,6 +128,7 @@ impl OutboundRecord {
     pub(crate) fn encode(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT);
         write_positions(&mut writer, &self.feeds);
+
         writer.varint(self.inflight.len() as u64);
         for flight in &self.inflight {
             let flags = u8::from(flight.released) | u8::from(flight.retain) << 1;
@@ -144,6 +145,7 @@ impl OutboundRecord {
                 writer.varint(u64::from(*id));
             }
         }
+
         // A list is omitted only if everything after it is omitted too.
         let has_retained =
             !self.retained.is_empty() || !self.walks.is_empty() || self.progress.is_some();
@@ -154,6 +156,7 @@ impl OutboundRecord {
             writer.text(&replay.filter).i64(replay.from_ms);
             write_positions(&mut writer, &replay.positions);
         }
+
         if has_retained {
             writer.varint(self.retained.len() as u64);
             for filter in &self.retained {
@@ -164,6 +167,7 @@ impl OutboundRecord {
         if let Some(progress) = &self.progress {
             progress.write(&mut writer);
         }
+
         writer.finish()
     }
 

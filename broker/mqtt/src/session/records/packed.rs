@@ -137,6 +137,7 @@ impl Packer {
                 base.spent += bytes.saturating_sub(NO_EXCEPTIONS_BYTES);
             }
             let is_spent = stays && base.spent > base.encoded.len() * RENEWAL_FACTOR;
+
             // A spent vector of other partitions may still suit other sessions.
             if !is_spent || base.positions.len() != positions.len() {
                 base.spent *= usize::from(!is_spent);
@@ -146,9 +147,11 @@ impl Packer {
                 return Some(difference);
             }
         }
+
         if !stays {
             return None;
         }
+
         let encoded = vector::encode(positions);
         self.bases.truncate(BASES_MAX - 1);
         self.bases.push_front(BaseVector {

@@ -114,6 +114,7 @@ pub(super) fn difference(vector: &[Position], positions: &[Position]) -> Differe
     let mut next = 0;
     let mut kept = 0;
     let mut unchanged = 0;
+
     for (position, place) in positions.iter().zip(places(vector, positions)) {
         let Some(place) = place else {
             extra.push(*position);
@@ -123,6 +124,7 @@ pub(super) fn difference(vector: &[Position], positions: &[Position]) -> Differe
             absent.push((std::mem::take(&mut kept), place - next));
         }
         (next, kept) = (place + 1, kept + 1);
+
         match position.1.0.wrapping_sub(vector[place].1.0) {
             0 => unchanged += 1,
             change => changes.push((std::mem::take(&mut unchanged), change)),
@@ -131,6 +133,7 @@ pub(super) fn difference(vector: &[Position], positions: &[Position]) -> Differe
     if next < vector.len() {
         absent.push((kept, vector.len() - next));
     }
+
     let mut writer = Writer::default();
     writer.varint(absent.len() as u64);
     for (kept, absent) in absent {
@@ -165,6 +168,7 @@ fn write_changes(writer: &mut Writer, changes: &[(u64, i64)]) {
 pub(super) fn apply(vector: &[Position], exceptions: &[u8]) -> Option<Vec<Position>> {
     let mut reader = Reader::new(exceptions);
     let length = |reader: &mut Reader<'_>| usize::try_from(reader.varint()?).ok();
+
     let mut positions = Vec::with_capacity(vector.len());
     let mut rest = vector;
     for _ in 0..reader.count()? {
@@ -172,10 +176,12 @@ pub(super) fn apply(vector: &[Position], exceptions: &[u8]) -> Option<Vec<Positi
         rest.split_off(..length(&mut reader)?)?;
     }
     positions.extend_from_slice(rest);
+
     let changes = reader.varint()?;
     if changes == 0 {
         return Some(positions);
     }
+
     let center = unzigzag(reader.varint()?);
     let order = u32::try_from(reader.varint()?).ok()?;
     let mut bits = BitReader {

@@ -234,6 +234,7 @@ impl RetainedJoins {
                 None => return,
             }
         }
+
         // The late phases have kept an offline session from being parked.
         let _control = entry.control.lock().await;
         let epoch = {
@@ -243,6 +244,7 @@ impl RetainedJoins {
             }
             state.epoch()
         };
+
         self.drop_empty(&entry);
         if let Err(error) = self.writer.store_offline(&entry, epoch).await {
             tracing::debug!(%error, "failed to park an offline session");

@@ -215,6 +215,7 @@ impl Phase {
         if entry.message.is_certificate || !self.subscription.covers(partition, offset) {
             return false;
         }
+
         let is_acknowledged =
             self.subscription.options.qos.min(entry.message.qos) > QoS::AtMostOnce;
         if let StoredPhase::Walk(_, cursor) = &self.stored
@@ -225,6 +226,7 @@ impl Phase {
             let place = live_from.binary_search_by_key(&partition, |(id, _)| *id);
             return !place.is_ok_and(|place| offset < live_from[place].1);
         }
+
         let is_reached = |start: &Offset| offset >= *start;
         let has_started = |starts: &Offsets| starts.get(&partition).is_some_and(is_reached);
         match &self.pass {
@@ -255,6 +257,7 @@ impl Phase {
         if !self.is_new && is_ahead && self.log_waits < LOG_WAITS_MAX {
             return Verdict::Wait;
         }
+
         let latest = replacements.latest(&delivery.message.topic, |id| index.is_last_value(id));
         let is_replaced = latest.is_some_and(|(id, at)| {
             if id == partition {
@@ -265,12 +268,14 @@ impl Phase {
                 self.is_new && self.subscription.covers(id, at)
             }
         });
+
         // A repeated subscription gets the retained copy as well.
         let is_live = self.is_new
             && is_covered
             && (is_ahead
                 || latest == Some((partition, offset))
                 || (self.next.is_revisiting() && delivery.qos > QoS::AtMostOnce));
+
         if is_replaced || is_live {
             Verdict::Skip
         } else {

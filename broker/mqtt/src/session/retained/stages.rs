@@ -62,6 +62,7 @@ impl PendingRetained {
                 Arc::new(JoinTimeout { cut, live_starts })
             })
         });
+
         for ((subscription, is_new), is_empty) in wanted.iter().zip(are_empty) {
             let phase = self.take_at(subscription, Stage::Joining);
             let Some(mut phase) = phase.filter(|_| !is_empty) else {
@@ -71,6 +72,7 @@ impl PendingRetained {
                 self.start_pass(phase);
                 continue;
             };
+
             let timeout = if *is_new { of_new } else { of_repeated }.clone();
             if phase.walk_id().is_some() {
                 // One cursor cannot describe two passes, so a stored walk gets every message late.
@@ -81,6 +83,7 @@ impl PendingRetained {
                 self.start_pass(phase);
             }
         }
+
         self.is_joining = false;
     }
 
@@ -105,6 +108,7 @@ impl PendingRetained {
         self.sending = None;
         // A join in flight may have begun before this point.
         self.is_joining_late = false;
+
         for filter in self.filters_where(|phase| phase.stage == Stage::Interrupted) {
             let Some((former, present)) = self.take(&filter).zip(subscriptions.get(&filter)) else {
                 continue;
@@ -113,6 +117,7 @@ impl PendingRetained {
                 self.insert(former, Stage::Queued);
                 continue;
             }
+
             let stored = match former.stored {
                 // A later SUBSCRIBE may have raised the QoS without asking for retained messages.
                 StoredPhase::Filter => self.stored_from_start(present, None),
@@ -148,6 +153,7 @@ impl PendingRetained {
                 self.start_pass(phase);
             }
         }
+
         Some(self.late_task.take_if(|_| self.late.is_empty()).is_some())
     }
 

@@ -32,6 +32,7 @@ pub(crate) fn retained_record(inbox: &Inbox) -> (Vec<String>, Vec<WalkRecord>) {
     let Some(pending) = inbox.retained().filter(|_| has_unsent_retained(inbox)) else {
         return (Vec::new(), Vec::new());
     };
+
     let phases = pending.phases.iter();
     let plain = phases.filter(|(_, phase)| matches!(phase.stored, StoredPhase::Filter));
     let bytes: usize = plain.clone().map(|(filter, _)| filter.len()).sum();

@@ -40,6 +40,7 @@ impl Walker<'_> {
         let filters = phase.subscription.filters();
         let room = self.entry.state.lock().inbox().room_for_retained();
         let is_in_order = phase.walk_id().is_some();
+
         let stride = if is_in_order {
             index.stride_in_order(filters, &phase.next, room).await
         } else {
@@ -62,13 +63,16 @@ impl Walker<'_> {
                 return;
             }
         };
+
         let entries = &mut stride.entries;
         entries.retain(|entry| phase.includes(index, client_id, entry));
         withhold_retained(self.core, self.rules, entries);
+
         let state = &mut *self.entry.state.lock();
         if !self.is_current(state, phase) {
             return;
         }
+
         let (passed, must_wait) = self.offer(state, phase, entries);
         state.advance_walk(if passed < entries.len() {
             let passed = &entries[..passed];

@@ -81,6 +81,7 @@ impl Sessions {
             .part(index)
             .ok_or(ErrorCode::UnknownTopicOrPartition)?;
         let mut turn = part.admitting.lock().await;
+
         let is_full = {
             let admitted = &part.known.lock().admitted;
             admitted.claims.len() + admitted.vectors.len() >= RECENT_MAX
@@ -94,6 +95,7 @@ impl Sessions {
             *turn = Some(epoch);
             part.known.lock().admitted = Admitted::default();
         }
+
         Ok(Admission {
             turn,
             part,
@@ -142,6 +144,7 @@ impl Sessions {
             .ok()?;
         let admission = self.admission(part.index, &partition).await.ok()?;
         admission.catch_up(&partition).await?;
+
         let mut tombstones = Vec::new();
         {
             let SessionIndex {
@@ -157,6 +160,7 @@ impl Sessions {
         if tombstones.is_empty() {
             return Some(());
         }
+
         // Append straight to the log and never retry, because another leader may have admitted a
         // reference.
         let append = self
@@ -229,6 +233,7 @@ impl Admission<'_> {
             let user = session.and_then(|session| session.user());
             (known.claim(client), user.map(Arc::new))
         });
+
         let next = match (guard.kind, guard.claim) {
             (GuardKind::New, None) => return false,
             (GuardKind::New, Some(new)) => {
@@ -236,6 +241,7 @@ impl Admission<'_> {
                 if present.is_none() && is_remote && is_contested(self.sessions, client) {
                     return false;
                 }
+
                 let claimant = claimant(records);
                 let is_foreign =
                     || Standing::of(rules, user.as_deref(), claimant.as_ref()) == Standing::Foreign;
@@ -251,6 +257,7 @@ impl Admission<'_> {
             (GuardKind::Last, None) => return present.is_none(),
             (GuardKind::Last, claim) => (claim == present).then_some((None, None)),
         };
+
         let Some(next) = next else { return false };
         known.admitted.claims.insert(client.to_owned(), next);
         true

@@ -39,6 +39,7 @@ impl SharedBatch {
         if items.len() < WRITES_MIN {
             return None;
         }
+
         let mut batch = Self::default();
         let mut bytes = 0;
         for item in items {
@@ -50,6 +51,7 @@ impl SharedBatch {
             else {
                 break;
             };
+
             let sizes = records.iter().map(|(record, _)| record.size_bytes());
             bytes += sizes.sum::<usize>();
             let fits = !records.is_empty() && bytes <= BYTES_MAX;
@@ -57,9 +59,11 @@ impl SharedBatch {
             if !fits || is_restored || !admission.try_admit(rules, guard, &item.payload) {
                 break;
             }
+
             batch.counts.push(records.len() as i64);
             batch.records.extend(records);
         }
+
         (!batch.counts.is_empty()).then_some(batch)
     }
 

@@ -146,23 +146,27 @@ impl<'a> Fence<'a> {
         if gate.epoch != Some(epoch) {
             sessions.begin_epoch(&mut gate, partition.id(), epoch);
         }
+
         if let Some(link) = guard.client.strip_prefix(LINK_CLIENT_PREFIX) {
             let checked = Box::pin(sessions.check_link_owner(&mut gate, link, guard.claim)).await;
             self.gate = Some(gate);
             return checked;
         }
+
         let part = sessions.owners.part_of(&guard.client);
         let present = || part.known.lock().claim(&guard.client);
         let gate = self.gate.insert(gate);
         if !gate.behind.contains(&part.index) && is_present(guard.claim, present()) {
             return Ok(());
         }
+
         // The second round also fetches the newest metadata, because a former leader of `part`
         // knows too little.
         for with_metadata in [false, true] {
             if self.complete.contains(&part.index) {
                 break;
             }
+
             let catching_up = Box::pin(sessions.catch_up(part, &guard.client, with_metadata));
             let caught_up = sessions.core.env.timeout(APPLY_WAIT, catching_up).await;
             if !caught_up.map_err(|_| AppendError::NotLeader)? {
@@ -177,12 +181,14 @@ impl<'a> Fence<'a> {
                     Ok(())
                 };
             }
+
             gate.behind.retain(|index| *index != part.index);
             if is_present(guard.claim, present()) {
                 return Ok(());
             }
             self.complete.extend(with_metadata.then_some(part.index));
         }
+
         if is_present(guard.claim, present()) {
             Ok(())
         } else {
@@ -234,6 +240,7 @@ impl Sessions {
         let id = self
             .store
             .partition_id(self.store.partition_of(link.as_bytes()));
+
         let mut image = self.core.image();
         let is_behind = image
             .partition(id)
@@ -244,6 +251,7 @@ impl Sessions {
             image = newest.ok_or(AppendError::NotLeader)?;
             gate.has_current_image = true;
         }
+
         let record = image.partition(id).ok_or(AppendError::NotLeader)?;
         let segments = record.segments.iter().rev();
         let mut later = segments.take_while(|segment| segment.epoch >= since);

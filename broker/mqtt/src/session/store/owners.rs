@@ -270,6 +270,7 @@ impl Owners {
                 Some(Key::Claim { client }) => Some(client),
                 _ => None,
             };
+
             let mut known = part.known.lock();
             let former = claimed_client.and_then(|client| known.claim(client));
             let applied = known.table.apply(record.key, record.value);
@@ -277,6 +278,7 @@ impl Owners {
             if applied.is_none() {
                 tracing::error!(offset = %record.offset, "skipped session record with a corrupt key");
             }
+
             others(&record);
             let Some(client) = claimed_client else {
                 return;
@@ -289,6 +291,7 @@ impl Owners {
                 learned(client, claim);
             }
         };
+
         let id = self.store.partition_id(part.index);
         let reached = |at: Offset| {
             // A follower reports each end twice, after the read and before the wait.
@@ -302,6 +305,7 @@ impl Owners {
                 replica.uncache(Offset(at.0.saturating_sub(CACHED_RECORDS)));
             }
         };
+
         let mut from = Offset::ZERO;
         if self.store.can_load(part.index) {
             let Some(end) = self.store.load(part.index, &mut each).await else {
@@ -311,6 +315,7 @@ impl Owners {
             reached(end);
             part.is_private.store(true, Ordering::SeqCst);
         }
+
         drop(loading);
         let store = &self.store;
         store

@@ -62,12 +62,14 @@ fn inline_with(inline: &[u8], key: &[u8], value: Option<&[u8]>) -> Option<Box<[u
     let former = inline_records(rest).next();
     let former = former.filter(|record| record.key == key);
     let after = &rest[former.map_or(0, Record::inline_bytes)..];
+
     let Some(value) = value else {
         return Some([before, after].concat().into());
     };
     if before.len() + (Record { key, value }).inline_bytes() + after.len() > INLINE_BYTES_MAX {
         return None;
     }
+
     let key_bytes = u16::try_from(key.len()).ok()?.to_ne_bytes();
     let value_bytes = u16::try_from(value.len()).ok()?.to_ne_bytes();
     let parts = [before, &key_bytes, &value_bytes, key, value, after];

@@ -112,16 +112,19 @@ impl SessionTable {
                 (client.clone(), self.sessions.entry(client).or_default())
             }
         };
+
         let before = stored.indexed();
         let former = stored.0.get(key).and_then(|former| reference(key, former));
         stored.0.set(key, value);
         let after = stored.indexed();
+
         if stored.0.is_empty() {
             self.sessions.remove(&client);
         }
         if before != after {
             self.reindex(client, before, after);
         }
+
         if let Some(id) = value.and_then(|value| reference(key, value)) {
             self.change_vector(id, |vector| vector.references += 1);
         }

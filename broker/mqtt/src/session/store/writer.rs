@@ -82,11 +82,13 @@ impl SessionWriter {
         if records.is_empty() {
             return Ok(None);
         }
+
         if self.core.image().feature_level >= FeatureLevel::V2 {
             self.sessions
                 .owners
                 .pack(&entry.client_id, &mut records, is_online && !stay);
         }
+
         let guard = Guard {
             client: entry.client_id.clone(),
             claim,
@@ -192,6 +194,7 @@ impl SessionWriter {
             if bytes < DELETE_BYTES && keys.peek().is_some() {
                 continue;
             }
+
             bytes = 0;
             let guard = Guard {
                 client: entry.client_id.clone(),
@@ -209,6 +212,7 @@ impl SessionWriter {
             }
             ticket = Some(appended.ok()?);
         }
+
         ticket
     }
 

@@ -99,6 +99,7 @@ impl Subscriptions {
         if streams.is_empty() || !self.delivery.is_readable(topic) {
             return;
         }
+
         let open = self.delivery.open(topic);
         let state = &mut *entry.state.lock();
         for stream in streams {
@@ -108,6 +109,7 @@ impl Subscriptions {
                 if stream.is_some() {
                     return replay_begin(&open, id, parked);
                 }
+
                 let own = all.values();
                 let own = own.filter(|one| one.is_plain() && self.wants(image, one, topic));
                 let has_qos = || own.clone().any(|one| one.options.qos > QoS::AtMostOnce);
@@ -115,6 +117,7 @@ impl Subscriptions {
                     let wanting = wanting.get_or_init(|| own.clone().collect());
                     self.first_wanted(image, wanting.iter().copied(), topic, id, start)
                 };
+
                 let mut begin = open.begin(id, parked, start, first)?;
                 if begin.next < begin.online_from && !*needs_past.get_or_init(has_qos) {
                     // A later subscription still gets the transactions that are open now.
@@ -124,6 +127,7 @@ impl Subscriptions {
                 Some(begin)
             });
         }
+
         entry.notify.notify_one();
     }
 
@@ -133,6 +137,7 @@ impl Subscriptions {
         if !state.is_online() || state.subscriptions().is_empty() {
             return Vec::new();
         }
+
         let count = topic.partitions.len();
         let wants = |subscription: &&Arc<Subscription>| self.wants(image, subscription, topic);
         let replays = state.inbox().replay_filters();
@@ -145,6 +150,7 @@ impl Subscriptions {
             let follower = state.inbox().follower_of(*stream);
             follower.is_some_and(|follower| !follower.follows_all(topic.id, count))
         });
+
         let mut plain = state.subscriptions().values().filter(|one| one.is_plain());
         if !state.inbox().follower().follows_all(topic.id, count) && plain.any(|one| wants(&one)) {
             streams.push(None);

@@ -184,6 +184,7 @@ impl Subscriptions {
             let all = state.subscriptions().values().cloned().collect();
             (rights, state.mount_point().cloned(), all)
         };
+
         let mut changes = Vec::new();
         for (at, former) in all.iter().enumerate() {
             pace(at).await;
@@ -197,12 +198,14 @@ impl Subscriptions {
             let cursors = Box::pin(self.opened_by(&changes, &all, ends)).await;
             self.apply_grants(entry, &changes, cursors);
         }
+
         let returned = entry.state.lock().end_regrant(rules, &rights);
         rules.count_skipped(returned.len());
         for (group, partition, offset) in returned {
             group.give_back(partition, offset);
         }
         entry.notify.notify_one();
+
         Box::pin(self.report_all_withheld(entry, &rights)).await;
         Some(rights)
     }
@@ -229,6 +232,7 @@ impl Subscriptions {
             {
                 continue;
             }
+
             let known = match ends.0.remove(&topic.id) {
                 Some(known) => known,
                 // Without a leader, the session resumes at its cursor and misses nothing.
@@ -278,6 +282,7 @@ impl Subscriptions {
         if own.iter().all(|sub| sub.narrowed.is_none()) {
             return;
         }
+
         let image = self.core.image();
         let is_ungranted = |topic: &&Arc<Topic>| {
             !own.iter().any(|sub| self.wants(&image, sub, topic))
@@ -295,6 +300,7 @@ impl Subscriptions {
                 Some((id, reader.ends().committed_end))
             }));
         }
+
         entry.state.lock().skip_topics(&topics, ends);
     }
 }

@@ -26,6 +26,7 @@ impl Subscriptions {
         filters: &[SubscribeFilter],
     ) -> Result<Vec<Result<QoS, u8>>, PublishError> {
         let answers = self.add_imported(entry, filters).await;
+
         let client = &entry.client_id;
         let (epoch, records) = {
             let state = &mut *entry.state.lock();
@@ -33,6 +34,7 @@ impl Subscriptions {
             let count = state.subscriptions().len();
             self.metrics.subscriptions.sub(count as i64);
             state.park_at_starts();
+
             let positions = state.inbox().positions();
             let mut records = vec![encode::session(client, state)];
             for subscription in state.subscriptions().values() {
@@ -42,6 +44,7 @@ impl Subscriptions {
             }
             (state.epoch(), records)
         };
+
         let answers = answers?;
         let last = |state: &mut SessionState| Some(encode::outbound(client, state));
         self.write_in_batches(entry, epoch, records.into_iter(), last)

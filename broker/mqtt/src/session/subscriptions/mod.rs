@@ -63,23 +63,27 @@ impl Subscriptions {
         self.sessions.online.remove(&entry.number);
         let subscriptions = entry.subscriptions();
         self.metrics.subscriptions.sub(subscriptions.len() as i64);
+
         let (returned, is_persistent, in_flight) = {
             let mut state = entry.state.lock();
             let in_flight = state.inbox().inflight_count();
             let returned = state.detach(self.core.env.wall_ms());
             (returned, state.is_persistent(), in_flight)
         };
+
         // I-MQTT-1: leave the trie only after the positions are taken. The position of a follower
         // at the tail moves with the tail, even past records that were not pushed because the
         // session was not in the trie.
         for subscription in subscriptions.iter().filter(|sub| sub.group.is_none()) {
             self.relist(entry, Some(subscription), None);
         }
+
         entry.handover.notify_waiters();
         self.metrics.inflight.sub(in_flight as i64);
         if is_persistent {
             self.skip_ungranted(entry);
         }
+
         // Leave the groups first, so that the returned records are not assigned to this session
         // again.
         for group in subscriptions

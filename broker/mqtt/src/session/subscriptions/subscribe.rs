@@ -223,6 +223,7 @@ impl Subscriptions {
         let Some((since, plain, group)) = parse(&asked.filter, config.topic_levels_max) else {
             return Ok(Err(TOPIC_FILTER_INVALID));
         };
+
         let (former, mut bytes) = {
             let mut state = entry.state.lock();
             let former = state.subscriptions().get(asked.filter.as_str()).cloned();
@@ -236,12 +237,14 @@ impl Subscriptions {
         let Ok(narrowed) = self.authorize_filter(entry, rights, asked, plain, group) else {
             return Ok(Err(NOT_AUTHORIZED));
         };
+
         // The first release stored `$replay/…` as a plain filter.
         let former = former.filter(|former| former.replay.is_some() == since.is_some());
         let (replay, slot) = match replays::admit(&self.sessions, entry, since, former.as_deref()) {
             Ok(admitted) => admitted,
             Err(reason) => return Ok(Err(reason)),
         };
+
         let (starts, narrowed) = match &former {
             // The replacement is granted by the same rights, and keeps the former entries in the
             // trie.
@@ -262,6 +265,7 @@ impl Subscriptions {
             in_progress: starts.in_progress.clone(),
             has_stale_record: false,
         };
+
         if former.is_none() {
             bytes += subscription.cost(&entry.client_id);
             if bytes > SUBSCRIPTION_BYTES_MAX {
@@ -269,6 +273,7 @@ impl Subscriptions {
             }
             known_starts.insert(topic::split_first_level(plain).0.to_owned(), starts);
         }
+
         if let Some(group) = group {
             let group = SharedFilter::new(group, plain);
             if former.is_none() && !self.coordinator.has_room_for(&group) {
@@ -276,6 +281,7 @@ impl Subscriptions {
             }
             subscription.group = Some(group);
         }
+
         let subscription = self.insert_subscription(entry, subscription, bytes, slot);
         Ok(Ok((subscription, former.is_none())))
     }
@@ -406,6 +412,7 @@ impl Subscriptions {
             let Some(gone) = removed.iter().find(|sub| wants(sub)) else {
                 return true;
             };
+
             let at = &*gone.full;
             let mut before = subscriptions
                 .range::<str, _>((Unbounded, Excluded(at)))
@@ -414,6 +421,7 @@ impl Subscriptions {
             let mut nearest_first = before.next().into_iter().chain(after).chain(before);
             nearest_first.any(|(_, sub)| wants(sub))
         };
+
         let mut unwanted = state.inbox().follower().topics();
         unwanted.retain(|id| {
             image

@@ -64,6 +64,7 @@ impl Subscriptions {
         let Some(wanted) = wanted_levels(&entry.state.lock()) else {
             return false;
         };
+
         let image = self.core.image();
         let all = self.delivery.all_tails(&image);
         let mut left: Vec<_> = {
@@ -79,6 +80,7 @@ impl Subscriptions {
             let follower = state.inbox().follower();
             follower.deferred().map(|id| id.topic).collect()
         };
+
         left.dedup();
         for topic in left.into_iter().filter_map(|id| image.topic_by_id(id)) {
             self.follow_topic(entry, &image, topic, StartAt::Resumed);

@@ -55,6 +55,7 @@ impl Wills {
             Box::pin(self.intend_will(entry, due, partition)).await?;
             once = Some((identity, doubt, destination));
         }
+
         let publisher = &self.publisher;
         let prepared = Box::pin(publisher.prepare(once, None, sender, publish.clone())).await?;
         if let Some(WillOrigin::LostAt(lost_at)) = due.origin
@@ -64,6 +65,7 @@ impl Wills {
             let sending = self.send_late(entry.guard(), &publish.topic, prepared, lost_at);
             return Box::pin(sending).await;
         }
+
         let enqueued = Box::pin(publisher.enqueue_prepared(prepared, Some(entry)));
         enqueued.await?.stored().await
     }
@@ -92,6 +94,7 @@ impl Wills {
         let rules = self.rules.as_ref();
         let kind = PublishKind::new(due.will.qos, due.will.retain);
         let rights = rules.map(|rules| rules.compile_for(&due.caller, kind));
+
         let present = publisher.destination(&due.caller, topic, rights.as_ref());
         let mut destination = present.await?;
         let known = *due.attempts.lock();
@@ -101,12 +104,14 @@ impl Wills {
             let former = publisher.former_destination(id, topic, rights.as_ref());
             destination = former.unwrap_or(destination);
         }
+
         publisher
             .check_schema(&mut destination, &due.caller.client_id, publish)
             .await?;
         let Some(mut attempts) = known else {
             return Ok(Some(destination));
         };
+
         let id = attempts.intent.partition;
         let unavailable = || publisher.unavailable(id, &"failed to search for a QoS 2 will");
         let is_moved = destination.partition_id(topic) != id;
@@ -117,6 +122,7 @@ impl Wills {
         let offsets = offsets.ok_or_else(unavailable)?;
         attempts.searched_to = attempts.searched_to.max(offsets.start);
         *due.attempts.lock() = Some(attempts);
+
         while attempts.searched_to < offsets.end {
             let reading = self.delivery.read_qos2(id, attempts.searched_to).await;
             let (found, next) = reading.ok_or_else(unavailable)?;
@@ -171,6 +177,7 @@ impl Wills {
             )
         });
         *due.attempts.lock() = Some(attempts);
+
         while !attempts.is_durable && self.core.image().feature_level >= FeatureLevel::V3 {
             let epoch = entry.state.lock().epoch();
             let build = |_: &mut SessionState| Vec::from_iter(due.record(&entry.client_id));

@@ -144,6 +144,7 @@ impl Wills {
             lost_at,
             item,
         };
+
         let outcome = match (self.core.leader(partition), self.core.access()) {
             (Leader::At(leader), Some(access)) => {
                 // The semaphore is never closed.
@@ -181,6 +182,7 @@ impl Wills {
         };
         let guard = will.item.guard.as_ref().ok_or(AppendError::InvalidBatch)?;
         let append = will.item.append();
+
         let reading = async {
             let mut pending = self.publisher.retained.begin(&partition).await?;
             let turn = pending.exclusive_turn(&partition, &append).await?;
@@ -196,6 +198,7 @@ impl Wills {
         let Ok(Ok((pending, turn, watch, repeat))) = read else {
             return Err(AppendError::NotLeader);
         };
+
         let (first, second) = match repeat.filter(|_| may_repeat) {
             Some(repeat) if fit_one_batch(&will.item, &repeat) => {
                 let pair = Append::Pair {
@@ -211,8 +214,10 @@ impl Wills {
                 (append, None)
             }
         };
+
         let mut fence = Fence::new(&self.sessions, &partition);
         fence.check(guard).await?;
+
         let chain = AppendChain::default();
         let routed = will.item.routed.as_ref();
         let routes = &self.router.fence;
@@ -220,6 +225,7 @@ impl Wills {
         let first = enqueue(first).await?;
         let second = OptionFuture::from(second.map(enqueue)).await.transpose()?;
         drop((fence, turn));
+
         let mut appended = first.await?;
         if let Some(second) = second {
             appended = second.await?;

@@ -78,6 +78,7 @@ impl Wills {
             packet_id: 0,
             properties: will.properties.clone(),
         };
+
         while self
             .rules
             .as_ref()
@@ -88,6 +89,7 @@ impl Wills {
                 return false;
             }
         }
+
         let sender = Sender {
             caller,
             user_id: user.and_then(|user| user.id),
@@ -106,6 +108,7 @@ impl Wills {
             if self.sessions.is_will_revoked(caller, user) {
                 return true;
             }
+
             let attempt = async {
                 // The client may have reconnected at another node, which has published the will
                 // before the client's "online" message.
@@ -117,6 +120,7 @@ impl Wills {
                 .env
                 .timeout(WILL_RETRY_FOR, Box::pin(attempt))
                 .await;
+
             let timed_out = || PublishError::Transient("timed out waiting for replicas".to_owned());
             match attempted.unwrap_or_else(|_| Err(timed_out())) {
                 Ok(()) => return true,
@@ -134,6 +138,7 @@ impl Wills {
                 }
                 Err(error) => break error,
             }
+
             drop(turn);
             tokio::select! {
                 biased;
@@ -141,6 +146,7 @@ impl Wills {
                 () = self.core.env.sleep(pause) => {}
             }
         };
+
         if let (Some(rules), PublishError::Rejected(Rejection::NotAuthorized)) =
             (&self.rules, &error)
         {

@@ -91,6 +91,7 @@ impl AliasHistory {
             (birth, summary)
         });
         let (birth, next) = parsing.await?;
+
         if let Some(former) = self.last {
             let mut times = self.times.clone();
             // The clock may have stepped between two births, so the clocks of both count.
@@ -101,6 +102,7 @@ impl AliasHistory {
                 next.sent_ms,
             ];
             widen(&mut times, clocks.into_iter().flatten());
+
             let born = Offset(former.receipt.offset);
             if former.fingerprint != next.fingerprint
                 && !keeps_aliases(reader, birth, &record.topic, born).await?
@@ -112,6 +114,7 @@ impl AliasHistory {
             }
             self.times = times;
         }
+
         self.last = Some(next);
         self.end = receipt.offset + 1;
         Some(())
@@ -151,6 +154,7 @@ async fn last_data_times(
         let mut window = Offset(offsets.end.0.saturating_sub(step)).max(offsets.start)..offsets.end;
         offsets.end = window.start;
         step = step.saturating_mul(2);
+
         while !window.is_empty() {
             reader.bytes_left = SEARCH_BYTES_MAX.checked_sub(size_of_val(times.as_slice()))?;
             for record in reader

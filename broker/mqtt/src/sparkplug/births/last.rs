@@ -109,6 +109,7 @@ impl LastBirths {
                         .chain(BIRTHS),
                 )
             };
+
             let records = reader
                 .read(from..end, &filters, |topic| topics.contains(topic))
                 .await?;
@@ -119,6 +120,7 @@ impl LastBirths {
                     self.add(reader, record, false).await?;
                 }
             }
+
             self.sought.retain(|topic, first_needed| {
                 let last = self
                     .found
@@ -129,6 +131,7 @@ impl LastBirths {
             end = from;
             step = step.saturating_mul(STEP_GROWTH);
         }
+
         for death in deaths {
             let topic = Topic::parse(&death.topic)?;
             let offset = death.receipt.offset;
@@ -143,6 +146,7 @@ impl LastBirths {
                 self.end_at(topic.birth(), offset);
             }
         }
+
         self.is_log_searched = true;
         Some(())
     }
@@ -165,9 +169,11 @@ impl LastBirths {
         {
             return Some(());
         }
+
         let parsing = record.decode(&reader.parts.core, |record| Birth::parse(&record.payload));
         let birth = parsing.await?.ok().map(Arc::new);
         reader.spend(birth.as_deref().map_or(0, Birth::memory_bytes))?;
+
         if !is_certified && receipt.offset < first_needed {
             self.sought.remove(&record.topic);
         }
@@ -203,6 +209,7 @@ impl LastBirths {
         let Some(own) = last_at(topic.birth()) else {
             return false;
         };
+
         let is_ended = last_at(topic.node_birth()).is_some_and(|node| node.receipt.offset > born);
         // A death still has the names of the birth that it ends.
         let end = offset + i64::from(topic.kind != Kind::Death);
@@ -211,6 +218,7 @@ impl LastBirths {
                 .get(&name)
                 .is_some_and(|ends| ends.range(born + 1..end).next().is_some())
         };
+
         self.is_log_searched
             && !is_ended
             && !has_end(topic.birth())

@@ -106,6 +106,7 @@ impl SparkplugBirths {
         let Some(scan) = scan.filter(|scan| holds_sparkplug(&image, scan.kafka_topic)) else {
             return births;
         };
+
         let mut search = BirthSearch {
             reader: SparkplugReader {
                 parts,
@@ -116,6 +117,7 @@ impl SparkplugBirths {
             numbers: NumberCheck::default(),
             deadline,
         };
+
         let unknown = Arc::new(Birth::default());
         let mut records = Vec::new();
         inspect(&scan, chunk, Offset::ZERO, &mut String::new(), |scanned| {
@@ -130,6 +132,7 @@ impl SparkplugBirths {
                 births.is_partial = true;
                 return ControlFlow::Break(());
             }
+
             births.by_offset.insert(scanned.offset, unknown.clone());
             if topic.kind != Kind::Birth && may_read(&topic.birth()) {
                 search.last.seek(&topic, scanned.offset.0);
@@ -137,6 +140,7 @@ impl SparkplugBirths {
             }
             ControlFlow::Continue(())
         });
+
         if !records.is_empty() {
             let mut named = Vec::new();
             births.is_partial |= !search.find_last_births(&records).await;

@@ -96,6 +96,7 @@ impl NumberCheck {
         let mut nodes = self.lead_in(reader, births, &open, from).await?;
         let mut step = FIRST_STEP;
         reader.bytes_left = SEARCH_BYTES_MAX;
+
         loop {
             self.follow_all(reader, births, &mut nodes, from..end)
                 .await?;
@@ -105,6 +106,7 @@ impl NumberCheck {
                     self.unchecked.remove(&record.offset);
                 }
             }
+
             open.retain(|record| self.is_unchecked(record));
             let Some(first) = open.first() else {
                 return Some(());
@@ -125,6 +127,7 @@ impl NumberCheck {
     ) -> Option<()> {
         let start = reader.log_start()?;
         let born = Offset(open.iter().map(|record| record.born).min()?).max(start);
+
         let mut nodes = NodeNumbers::new();
         let mut lacking = nodes_of(open);
         let mut step = CYCLE_MESSAGES as i64;
@@ -142,6 +145,7 @@ impl NumberCheck {
             }
             step = step.saturating_mul(STEP_GROWTH);
         }
+
         reader.bytes_left = SEARCH_BYTES_MAX;
         let offsets = born..Offset(open.last()?.offset).next();
         self.follow_all(reader, births, &mut nodes, offsets).await?;
@@ -195,6 +199,7 @@ impl NumberCheck {
         let Some(born) = open.iter().map(|record| record.born).min() else {
             return Some(());
         };
+
         let mut from = Offset(born);
         // The messages before a birth are needed to recognise their repeats.
         let mut nodes = self.lead_in(reader, births, &open, from).await?;

@@ -228,6 +228,7 @@ impl SessionState {
         if inbox.settle_retained() {
             return Chore::RetainedSent;
         }
+
         let (pending, follower) = inbox.retained_and_follower();
         let is_held = pending.is_some_and(|pending| pending.hold(follower, is_last_value));
         let has_room = inbox.room() > 0;
@@ -242,6 +243,7 @@ impl SessionState {
                 return Chore::Retained(Box::new(phase.clone()));
             }
         }
+
         let mut until = inbox.window_opens_at();
         if !inbox.is_caught_up() {
             match inbox.next_read(&image(), now(), gate, !is_held) {
@@ -249,6 +251,7 @@ impl SessionState {
                 Err(at) => until = until.into_iter().chain(at).min(),
             }
         }
+
         let may_add = has_room && !inbox.is_reading() && !inbox.has_first_batch();
         match inbox.retained().and_then(|all| all.ready()) {
             Some(phase) if may_add => Chore::Retained(Box::new(phase.clone())),

@@ -200,11 +200,13 @@ impl SessionState {
             self.presence.is_none(),
             "the former connection's end is reported first (I-MQTT-11)"
         );
+
         self.fence();
         self.connection_epoch = self.epoch;
         if !connect.session_present && connect.expiry_s == 0 {
             self.id = Qos2Id::transient_session(self.id);
         }
+
         self.publishes = 0;
         self.expiry_s = connect.expiry_s;
         self.was_persistent |= connect.expiry_s > 0;
@@ -214,6 +216,7 @@ impl SessionState {
         self.rights = None;
         self.will = connect.will;
         self.will_origin = connect.will_origin;
+
         let timers = self.life.take_timers();
         self.enter(Life::Online(Connection::new(connect.hands_over)));
         timers
@@ -355,11 +358,13 @@ impl SessionState {
         if self.is_gone() {
             return None;
         }
+
         let claim = self.claim();
         let loss = Loss {
             claim_to_fence: claim.filter(|_| self.is_online() || self.pending().is_some()),
             timers_to_cancel: self.life.abandon(),
         };
+
         self.fence();
         self.will = None;
         self.order.appends = None;

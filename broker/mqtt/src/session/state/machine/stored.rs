@@ -329,6 +329,7 @@ impl SessionState {
         if session.record.is_none() {
             user.clone_from(&session.claimed_for);
         }
+
         let mut state = Self::new([0; 16], caller, user, limits);
         state.claimed_for = session.claimed_for.or(state.claimed_for);
         state.has_records = true;
@@ -337,6 +338,7 @@ impl SessionState {
             .claim
             .map_or(Ownership::Unclaimed, Ownership::Claimed);
         state.life = Life::offline_since(now_ms);
+
         if let Some(record) = session.record {
             state.id = record.id;
             (state.epoch, state.connection_epoch) = (record.epoch, record.epoch);
@@ -345,6 +347,7 @@ impl SessionState {
             state.will = record.will.map(Box::new);
             state.will_origin = record.will_origin;
         }
+
         for record in session.due_wills.into_values() {
             // The session's record holds the same will until the next connection's record replaces
             // it.
@@ -356,6 +359,7 @@ impl SessionState {
             let due = DueWill::of(record, caller, user);
             state.order.due_wills.extend(due.map(Arc::new));
         }
+
         for (packet_id, intent) in session.intents {
             state.inbound.insert(packet_id, Inbound::of(intent));
         }
@@ -367,6 +371,7 @@ impl SessionState {
                 .inbox
                 .restore_flight(record.packet_id, InflightMessage::from_record(record));
         }
+
         let mut starts: Arc<[(PartitionId, Offset)]> = Arc::default();
         for (filter, mut record) in session.subscriptions {
             record.starts.sort_unstable();
@@ -381,6 +386,7 @@ impl SessionState {
             state.subscriptions.extend(restored);
         }
         state.has_restored_subscriptions = true;
+
         restore_replays(next_number, &mut state, &session.outbound.replays);
         state.restore_retained(&session.outbound);
         state

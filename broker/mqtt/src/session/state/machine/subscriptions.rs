@@ -155,6 +155,7 @@ impl SessionState {
                 subscription.exclude_passed(self.inbox.follower());
             }
         }
+
         let subscription = Arc::new(subscription);
         let replaced = self.set_subscription(&full, Some(subscription.clone()));
         self.has_restored_subscriptions &= replaced
@@ -164,6 +165,7 @@ impl SessionState {
             self.inbox.add_replay(full, start, &[], slot);
         }
         self.note_subscription_bytes(bytes);
+
         let has_many = subscription.is_plain() && subscription.starts.len() > STARTS_KEPT;
         // The list may still have filters that were unsubscribed, and must not grow because of such
         // filters.
@@ -171,6 +173,7 @@ impl SessionState {
         if replaced.is_none() && has_many && has_room {
             self.inbox.note_with_starts(subscription.full.clone());
         }
+
         (subscription, replaced)
     }
 
@@ -238,6 +241,7 @@ impl SessionState {
         let positions = LazyCell::new(|| inbox.positions());
         let mut records = Vec::new();
         let mut bytes = 0;
+
         let plain = self.subscriptions.values_mut().filter(|one| {
             let has_starts = !one.starts.is_empty() || one.in_progress.size_bytes() > 0;
             let has_walk = inbox.retained().is_some_and(|all| all.has_walk(&one.full));
@@ -259,6 +263,7 @@ impl SessionState {
                 has_stale_record: false,
                 ..retired
             });
+
             let record = encode::subscription(client, subscription);
             bytes += record.key.len() + record.value.as_ref().map_or(0, bytes::Bytes::len);
             records.push(record);
@@ -266,6 +271,7 @@ impl SessionState {
                 break;
             }
         }
+
         self.subscriptions_version += 1;
         records
     }
@@ -402,6 +408,7 @@ impl Matcher {
         if self.is_current(state) {
             return;
         }
+
         let known = self.version.replace(state.subscriptions_version);
         let is_own =
             |one: &&Arc<Subscription>| one.group.is_none() && one.replay_number() == stream;
@@ -417,6 +424,7 @@ impl Matcher {
         let filters = own.clone().flat_map(|subscription| subscription.filters());
         self.filters = ReadFilters::new(filters.map(|filter| &**filter));
         self.unread = Unread::default();
+
         // The trie keeps each subscription alive, so the address is a unique id.
         let id = |subscription: &Arc<Subscription>| Arc::as_ptr(subscription).addr() as u64;
         let insert = |trie: &mut Trie<_>, added: &Arc<Subscription>| {
@@ -424,6 +432,7 @@ impl Matcher {
                 trie.insert(filter, id(added), added.clone());
             }
         };
+
         let Some(changes) = known.and_then(|version| state.changes_since(version)) else {
             self.trie = Trie::default();
             return own.for_each(|subscription| insert(&mut self.trie, subscription));
