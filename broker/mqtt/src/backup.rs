@@ -113,8 +113,9 @@ pub async fn prepend_vectors(
     }
 
     let owners = &mqtt.connections.sessions.owners;
-    let part = owners.part(home);
-    let part = part.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    let part = owners
+        .part(home)
+        .ok_or(ErrorCode::UnknownTopicOrPartition)?;
     owners.apply_committed(part).await?;
 
     let known = part.known.lock();

@@ -308,8 +308,10 @@ impl LinkView {
         }
 
         let image = self.core.image();
-        let deletion = self.retained.deletion(topic, own);
-        let deletion = deletion.filter(|(partition, ..)| image.partition(*partition).is_some());
+        let deletion = self
+            .retained
+            .deletion(topic, own)
+            .filter(|(partition, ..)| image.partition(*partition).is_some());
         Ok(deletion.map(|(partition, offset, is_inbound)| {
             let flags = (QoS::AtLeastOnce, true);
             let properties = MessageProperties::default();
@@ -337,8 +339,11 @@ impl LinkView {
     ) -> BoxFuture<'_, Option<(RetainedPage, Vec<RetainedRecord>)>> {
         Box::pin(async move {
             let retained = &self.retained;
-            let page = retained.page_of_any(&self.filters, after.as_deref(), RETAINED_PAGE);
-            let mut page = page.await.ok()?;
+            let mut page = retained
+                .page_of_any(&self.filters, after.as_deref(), RETAINED_PAGE)
+                .await
+                .ok()?;
+
             let rules = self.rules.as_deref();
             if rules.is_some_and(|rules| !rules.knows_users()) {
                 return None;
@@ -350,8 +355,9 @@ impl LinkView {
             let own: &str = &self.caller.client_id;
             let inbound = page
                 .entries
-                .extract_if(.., |entry| *entry.publisher == *own);
-            let inbound = inbound.map(record_of).collect();
+                .extract_if(.., |entry| *entry.publisher == *own)
+                .map(record_of)
+                .collect();
             let page = RetainedPage {
                 records: page.entries.into_iter().map(record_of).collect(),
                 next: page.next,

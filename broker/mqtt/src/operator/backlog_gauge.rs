@@ -98,8 +98,9 @@ impl<'a> BacklogScan<'a> {
         let mut behind = 0_i64;
         for (id, from) in self.admin.positions(entry) {
             let ends = self.inputs.ends(self.admin, id).await;
-            let unread = ends.map(|ends| from.max(ends.log_start)..ends.committed_end);
-            let unread = unread.map_or(0, |range| core.image().count_offsets(id, range));
+            let unread = ends
+                .map(|ends| from.max(ends.log_start)..ends.committed_end)
+                .map_or(0, |range| core.image().count_offsets(id, range));
             behind = behind.saturating_add(unread);
         }
         self.longest = self.longest.max(behind);

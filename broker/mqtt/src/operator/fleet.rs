@@ -148,11 +148,14 @@ impl MqttAdmin {
     pub fn fleet(&self) -> BoxFuture<'_, Result<Fleet, Error>> {
         Box::pin(async move {
             self.check_counts_waiting()?;
-            let answers = self.ask_all(Request::Fleet).await;
-            let answers = answers.of(|answer| match answer {
-                Answer::Fleet(part) => Some(part),
-                _ => None,
-            });
+            let answers = self
+                .ask_all(Request::Fleet)
+                .await
+                .of(|answer| match answer {
+                    Answer::Fleet(part) => Some(part),
+                    _ => None,
+                });
+
             let parts = || answers.answered.iter().map(|(_, part)| part);
             let nothing = FleetWaiting {
                 devices: 0,

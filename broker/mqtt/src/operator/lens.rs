@@ -52,7 +52,9 @@ impl Lens {
         let rights = self.rights.as_ref();
         let allowed =
             rights.map_or_else(|| vec![filter.to_owned()], |rights| rights.narrow(filter));
-        if let Some(rules) = self.parts.rules.as_ref().filter(|_| allowed.is_empty()) {
+        if allowed.is_empty()
+            && let Some(rules) = &self.parts.rules
+        {
             rules.audit_denial(caller, "read", filter);
             let principal = &caller.principal;
             let text = format!("{principal} is not allowed to subscribe to this filter");
@@ -64,13 +66,13 @@ impl Lens {
         let topics = image
             .topics
             .values()
-            .filter_map(|id| image.topic_by_id(*id));
-        let topics = topics.filter(|topic| {
-            allowed
-                .iter()
-                .any(|granted| parts.router.is_relevant(image, granted, topic))
-                && self.shows(topic)
-        });
+            .filter_map(|id| image.topic_by_id(*id))
+            .filter(|topic| {
+                allowed
+                    .iter()
+                    .any(|granted| parts.router.is_relevant(image, granted, topic))
+                    && self.shows(topic)
+            });
         Ok(topics.cloned().collect())
     }
 

@@ -157,8 +157,10 @@ async fn subscriptions_of(
     let view = sessions.view(id, Scope::All);
     let mut after = after.to_owned();
     loop {
-        let read = view.as_ref().map(|view| view.subscriptions(&after, STEP));
-        let read = read.unwrap_or_default();
+        let read = view
+            .as_ref()
+            .map(|view| view.subscriptions(&after, STEP))
+            .unwrap_or_default();
         let Some((last, _)) = read.last() else {
             // A session without subscriptions also counts as work.
             return collector.examine(&subscription_key(id, &after), || None);

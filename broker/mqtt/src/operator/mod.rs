@@ -257,9 +257,11 @@ impl MqttAdmin {
                     found.next = has_more.then(|| page::encode_cursor(&last.key()));
                     return Ok(found);
                 }
-                match found.next.as_deref().filter(|_| examined < EXAMINED_MAX) {
-                    Some(next) => range.after = Some(page::decode_cursor(next)?),
-                    None => return Ok(found),
+                match found.next.as_deref() {
+                    Some(next) if examined < EXAMINED_MAX => {
+                        range.after = Some(page::decode_cursor(next)?)
+                    }
+                    _ => return Ok(found),
                 }
             }
         })

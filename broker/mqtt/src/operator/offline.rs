@@ -86,8 +86,9 @@ impl<'a> OfflineSessions<'a> {
         mut is_wanted: impl FnMut(&Arc<str>, &StoredSession) -> bool,
     ) -> Vec<Found> {
         let keeping = KeeperRule::of(self.sessions, part);
-        let from = self.after.take();
-        let from = from.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let after = self.after.take();
+        let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+
         let mut found = Vec::new();
         let mut subscriptions = 0;
         let known = part.known.lock();

@@ -28,8 +28,10 @@ fn invalid(text: &str) -> Error {
 /// Converts an operator's message, with the checks that the codec applies to a client's PUBLISH.
 fn publish_of(message: Message) -> Result<Publish, Error> {
     check_topic(&message.topic)?;
-    let payload = message.payload.into_bytes();
-    let payload = payload.ok_or_else(|| invalid("the payload is not valid base64"))?;
+    let payload = message
+        .payload
+        .into_bytes()
+        .ok_or_else(|| invalid("the payload is not valid base64"))?;
     Ok(Publish {
         topic: message.topic,
         payload: payload.into(),
@@ -42,8 +44,8 @@ fn publish_of(message: Message) -> Result<Publish, Error> {
 
 fn properties_of(properties: Properties) -> Result<MessageProperties, Error> {
     let correlation_data = properties.correlation_data.map(|data| {
-        let bytes = data.into_bytes();
-        bytes.ok_or_else(|| invalid("the correlation data is not valid base64"))
+        data.into_bytes()
+            .ok_or_else(|| invalid("the correlation data is not valid base64"))
     });
     let properties = MessageProperties {
         payload_format: properties.payload_format,
@@ -73,9 +75,11 @@ fn properties_of(properties: Properties) -> Result<MessageProperties, Error> {
 }
 
 fn strings(properties: &MessageProperties) -> impl Iterator<Item = &String> {
-    let user = properties.user.iter();
-    let user = user.flat_map(|(name, value)| [name, value]);
-    user.chain(&properties.content_type)
+    properties
+        .user
+        .iter()
+        .flat_map(|(name, value)| [name, value])
+        .chain(&properties.content_type)
         .chain(&properties.response_topic)
 }
 
@@ -137,16 +141,19 @@ impl MqttAdmin {
         publish: Publish,
     ) -> Result<Published, Error> {
         let core = &self.0.core;
-        let bytes_max = core.config.mqtt.packet_bytes_max;
-        let bytes_max = bytes_max.min(STORED_PACKET_BYTES_MAX);
+        let bytes_max = core
+            .config
+            .mqtt
+            .packet_bytes_max
+            .min(STORED_PACKET_BYTES_MAX);
         if packet_bytes(&publish) > bytes_max {
             return Err(Error::Invalid(format!(
                 "the message is larger than the maximum packet size of {bytes_max} bytes"
             )));
         }
 
-        let stored = Box::pin(self.append(caller, &publish));
-        let stored = core.env.timeout(PUBLISH_WAIT, stored).await;
+        let appending = Box::pin(self.append(caller, &publish));
+        let stored = core.env.timeout(PUBLISH_WAIT, appending).await;
         stored.map_err(|_| unknown_outcome(&"timed out"))??;
 
         Ok(Published {
@@ -162,9 +169,9 @@ impl MqttAdmin {
         let user = parts
             .rules
             .as_ref()
-            .map(|rules| rules.user_of(caller, None));
-        let user = user.transpose();
-        let user = user.map_err(|error| Error::Denied(error.to_string()))?;
+            .map(|rules| rules.user_of(caller, None))
+            .transpose()
+            .map_err(|error| Error::Denied(error.to_string()))?;
         let sender = Sender {
             caller,
             user_id: user.flatten().and_then(|user| user.id),

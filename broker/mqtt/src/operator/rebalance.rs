@@ -146,11 +146,13 @@ impl MqttAdmin {
                 }
             }
 
-            let answers = self.ask_all(Request::CountClients).await;
-            let answers = answers.of(|answer| match answer {
-                Answer::ClientCount(count) => Some(count),
-                _ => None,
-            });
+            let answers = self
+                .ask_all(Request::CountClients)
+                .await
+                .of(|answer| match answer {
+                    Answer::ClientCount(count) => Some(count),
+                    _ => None,
+                });
             Ok(ClientCounts {
                 time_ms: core.env.wall_ms(),
                 moved,

@@ -80,8 +80,10 @@ impl MqttAdmin {
                 // page follows.
                 let found = parts
                     .retained
-                    .page(filter, after.as_deref(), range.limit + 1);
-                let found = found.await.map_err(unreadable)?;
+                    .page(filter, after.as_deref(), range.limit + 1)
+                    .await
+                    .map_err(unreadable)?;
+
                 // A step that ends with a full selection has examined fewer topics than the
                 // maximum.
                 examined += if found.entries.len() > range.limit {
@@ -90,8 +92,7 @@ impl MqttAdmin {
                     RETAINED_SCAN_STEP
                 };
 
-                let mut entries = found.entries.iter();
-                let has_room = entries.all(|entry| {
+                let has_room = found.entries.iter().all(|entry| {
                     let item = || {
                         sight
                             .shows(&entry.topic)
@@ -99,7 +100,11 @@ impl MqttAdmin {
                     };
                     collector.examine(&entry.topic, item)
                 });
-                let Some(next) = found.next.filter(|_| has_room) else {
+                if !has_room {
+                    break;
+                }
+
+                let Some(next) = found.next else {
                     break;
                 };
 

@@ -83,8 +83,7 @@ impl View {
         let client_id = &self.entry.client_id;
         let node = self.node;
         let state = self.entry.state.lock();
-        let user = state.user();
-        let user = user.map(|user| user.principal.name().to_owned());
+        let user = state.user().map(|user| user.principal.name().to_owned());
         let in_flight = state.inbox().inflight_count();
         let offline_since_ms = state.offline_since_ms();
         let expiry_ms = (state.expiry_s() != u32::MAX).then(|| i64::from(state.expiry_s()) * 1000);

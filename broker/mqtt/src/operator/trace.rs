@@ -87,11 +87,17 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<TracePage, Error>> {
         Box::pin(async move {
             let mut cursor: Cursor = cursor.map(decode_cursor).transpose()?.unwrap_or_default();
-            let trace = self.0.tracer.definition(id);
-            let trace = trace.ok_or_else(|| Error::NotFound(UNKNOWN.to_owned()))?;
+            let trace = self
+                .0
+                .tracer
+                .definition(id)
+                .ok_or_else(|| Error::NotFound(UNKNOWN.to_owned()))?;
             let is_over = trace.remaining.is_zero();
-            let answers = self.ask_all(Request::Trace(trace, cursor.clone())).await;
-            let answers = answers.of(Answer::into_events);
+            let answers = self
+                .ask_all(Request::Trace(trace, cursor.clone()))
+                .await
+                .of(Answer::into_events);
+
             let mut events = Vec::new();
             let mut dropped = 0;
             for (node, recorded) in answers.answered {

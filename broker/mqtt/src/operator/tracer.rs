@@ -267,8 +267,9 @@ impl Tracer {
         let mut traces = self.traces.lock();
         let ring = traces.get_mut(id)?;
         ring.read_at = self.env.now();
-        let from = from.filter(|from| from.0 == ring.identity);
-        let from = from.map_or(0, |from| from.1);
+        let from = from
+            .filter(|from| from.0 == ring.identity)
+            .map_or(0, |from| from.1);
         let known = usize::try_from(from.saturating_sub(ring.first)).unwrap_or(usize::MAX);
         Some(Recorded {
             events: ring.events.iter().skip(known).cloned().collect(),

@@ -75,25 +75,27 @@ pub(super) async fn run(reporter: Arc<Reporter>, id: PartitionId) {
     let mut metadata = core.metadata.changes();
     let mut led = core.led_changes();
     while core.image().partition(id).is_some() {
-        let target = core.writable_partition(id).ok();
-        let Some(target) = target.filter(|_| !core.image().is_restoring()) else {
-            let changed = tokio::select! {
-                biased;
-                changed = metadata.changed() => changed,
-                changed = led.changed() => changed,
-            };
-            match changed {
-                Ok(()) => continue,
-                Err(_) => return,
+        if let Ok(target) = core.writable_partition(id)
+            && !core.image().is_restoring()
+        {
+            let mut term = CopyTerm::new(&reporter, target);
+            let Err(error) = Box::pin(term.work()).await;
+            if term.check().is_ok() {
+                let partition = core.partition_name(id);
+                tracing::warn!(%partition, %error, "failed to copy presence events; retrying");
             }
-        };
-        let mut term = CopyTerm::new(&reporter, target);
-        let Err(error) = Box::pin(term.work()).await;
-        if term.check().is_ok() {
-            let partition = core.partition_name(id);
-            tracing::warn!(%partition, %error, "failed to copy presence events; retrying");
+            core.env.sleep(RETRY_PAUSE).await;
+            continue;
         }
-        core.env.sleep(RETRY_PAUSE).await;
+
+        let changed = tokio::select! {
+            biased;
+            changed = metadata.changed() => changed,
+            changed = led.changed() => changed,
+        };
+        if changed.is_err() {
+            return;
+        }
     }
 }
 
@@ -233,9 +235,12 @@ impl<'a> CopyTerm<'a> {
     }
 
     fn learn(&mut self, record: &RecordView<'_>) -> ControlFlow<()> {
-        let stamp = record.headers.last(HEADER).map(HeaderFormat::read_opaque);
-        let stamp = stamp.and_then(|value| CopyStamp::decode(&value));
-        let stamp = stamp.filter(|stamp| stamp.source == self.source.topic);
+        let stamp = record
+            .headers
+            .last(HEADER)
+            .map(HeaderFormat::read_opaque)
+            .and_then(|value| CopyStamp::decode(&value))
+            .filter(|stamp| stamp.source == self.source.topic);
         self.next = stamp.map_or(self.next, |stamp| stamp.next);
 
         if let Some(client) = record.key.and_then(|key| std::str::from_utf8(key).ok()) {
@@ -447,11 +452,15 @@ impl<'a> CopyTerm<'a> {
         }
 
         let owners = &self.reporter.sessions.owners;
-        let lost = self.ledger.connected().filter(|(client, owner)| {
-            !image.is_current(*owner)
-                || (!is_owner_live(&image, *owner) && owners.is_offline(client))
-        });
-        let lost: Vec<String> = lost.map(|(client, _)| client.to_owned()).collect();
+        let lost: Vec<String> = self
+            .ledger
+            .connected()
+            .filter(|(client, owner)| {
+                !image.is_current(*owner)
+                    || (!is_owner_live(&image, *owner) && owners.is_offline(client))
+            })
+            .map(|(client, _)| client.to_owned())
+            .collect();
         for client in lost {
             self.ledger.lose(&client, core.env.wall_ms());
             self.append_if_full().await?;

@@ -105,8 +105,10 @@ impl Ledger {
     ) {
         let last = value.map(|value| {
             let is_open = Presence::is_connected(value);
-            let open = is_open.then(|| Presence::from_json(value)).flatten();
-            let open = open.map(Box::new);
+            let open = is_open
+                .then(|| Presence::from_json(value))
+                .flatten()
+                .map(Box::new);
             LastRecord { id, at_ms, open }
         });
         self.set(client, last);
@@ -115,8 +117,10 @@ impl Ledger {
     /// Turns a connect or disconnect event from `__mqtt_sessions` into presence records. A repeated
     /// event is skipped, and the client's earlier connection is closed first.
     pub(super) fn apply(&mut self, Event { id, record }: Event, now_ms: i64) {
-        let last = self.clients.get(&record.clientid);
-        let last = last.map(|last| (last.id, last.open.is_some()));
+        let last = self
+            .clients
+            .get(&record.clientid)
+            .map(|last| (last.id, last.open.is_some()));
         let is_known = |last: ConnectionId| last.owner == id.owner && last.number >= id.number;
         if !last.is_some_and(|(last, _)| is_known(last)) {
             let reason = if last.is_some_and(|(last, _)| last.owner == id.owner) {
@@ -219,8 +223,9 @@ impl Ledger {
 
     fn push(&mut self, id: ConnectionId, mut record: Presence, at_ms: i64) {
         record.seq = self.next_seq;
-        let reason = record.reason.as_deref().filter(|_| self.has_emqx_reasons);
-        if let Some(word) = reason.and_then(emqx_reason) {
+        if self.has_emqx_reasons
+            && let Some(word) = record.reason.as_deref().and_then(emqx_reason)
+        {
             record.reason = Some(word.to_owned());
         }
 

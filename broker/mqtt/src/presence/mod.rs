@@ -143,9 +143,10 @@ impl Reporter {
     /// Returns the source offset below which every event is known to be copied to a partition of
     /// `mqtt.presence`.
     fn position(&self, target: PartitionId) -> Offset {
-        let position = self.progress(target.index).position;
-        let position = position.filter(|(topic, _)| *topic == target.topic);
-        position.map_or(Offset::ZERO, |(_, offset)| offset)
+        self.progress(target.index)
+            .position
+            .filter(|(topic, _)| *topic == target.topic)
+            .map_or(Offset::ZERO, |(_, offset)| offset)
     }
 
     /// Returns the partition of a client's events, and the offset after all events that are stored
@@ -226,7 +227,7 @@ impl Reporter {
                 }
             }
 
-            let on = id.filter(|_| is_wanted);
+            let on = if is_wanted { id } else { None };
             self.is_on.store(on.is_some(), Ordering::SeqCst);
             if std::mem::replace(&mut reported_to, on) != on && on.is_some() {
                 connections.report_connected().await;

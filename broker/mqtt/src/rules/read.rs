@@ -61,7 +61,11 @@ fn topic_to_read<'a>(rights: &MqttRights, message: &'a Message) -> Option<&'a st
         return Some(&message.topic);
     }
 
-    sparkplug::birth_of(&message.topic).filter(|_| !rights.denies(Operation::Read, &message.topic))
+    let birth = sparkplug::birth_of(&message.topic)?;
+    if rights.denies(Operation::Read, &message.topic) {
+        return None;
+    }
+    Some(birth)
 }
 
 // === impl StoredIn ===
@@ -230,7 +234,11 @@ impl Rules {
     /// security, name no publisher and always pass.
     fn is_authorized(&self, message: &Message, stored_in: Option<&str>) -> bool {
         message.author.as_ref().is_none_or(|author| {
-            let birth = sparkplug::birth_of(&message.topic).filter(|_| message.is_certificate);
+            let birth = if message.is_certificate {
+                sparkplug::birth_of(&message.topic)
+            } else {
+                None
+            };
             let topic = birth.unwrap_or(&message.topic);
             stored_in.is_some_and(|stored_in| self.may_retain(author, topic, stored_in))
         })

@@ -117,7 +117,9 @@ impl Claims {
     ) -> Result<(), PublishError> {
         let _order = entry.writes.lock().await;
         let (claim, former) = entry.state.lock().claim_and_user();
-        if let Some(claim) = claim.filter(|_| former.as_ref() != user) {
+        if let Some(claim) = claim
+            && former.as_ref() != user
+        {
             let named = user.map(Arc::as_ref);
             let appended = self.append_claim(&entry.client_id, claim, named, GuardKind::New);
             let claimed = async { appended.await?.await }.await;

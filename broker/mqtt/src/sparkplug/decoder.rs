@@ -59,8 +59,9 @@ pub(crate) fn start_decoder(parts: &Arc<StartFinder>) -> Result<(), BrokerError>
     let core = &parts.core;
     let metrics = DecoderMetrics::new(core)?;
 
-    let output = core.config.mqtt.sparkplug_metrics_topic.clone();
-    if let Some(output) = output.filter(|_| !core.is_gateway()) {
+    if let Some(output) = core.config.mqtt.sparkplug_metrics_topic.clone()
+        && !core.is_gateway()
+    {
         let decoder = Decoder {
             parts: parts.clone(),
             output,
@@ -285,7 +286,10 @@ impl DecoderTerm<'_> {
     async fn step(&mut self, id: PartitionId, sources: &mut Sources) -> Result<bool, ErrorCode> {
         let parts = &self.decoder.parts;
         let source = sources.entry(id).or_default();
-        let Some(cursor) = source.cursor.filter(|_| source.is_open) else {
+        if !source.is_open {
+            return Ok(false);
+        }
+        let Some(cursor) = source.cursor else {
             return Ok(false);
         };
 

@@ -88,7 +88,11 @@ impl SparkplugRecord {
 
     /// Returns the birth behind a retained message, if that message is a certificate.
     fn certified_by(entry: &RetainedEntry) -> Option<Self> {
-        let topic = birth_of(&entry.topic).filter(|_| entry.message.is_certificate)?;
+        if !entry.message.is_certificate {
+            return None;
+        }
+
+        let topic = birth_of(&entry.topic)?;
         Some(Self {
             topic: topic.to_owned(),
             payload: entry.message.payload.clone(),

@@ -58,10 +58,10 @@ impl StartFinder {
         let mut partitions = BTreeSet::new();
         let mut levels = BTreeSet::new();
 
-        let births = filters
+        let births: Vec<String> = filters
             .iter()
-            .flat_map(|filter| sparkplug::births_behind(filter));
-        let births: Vec<String> = births.collect();
+            .flat_map(|filter| sparkplug::births_behind(filter))
+            .collect();
         for filter in filters
             .iter()
             .copied()

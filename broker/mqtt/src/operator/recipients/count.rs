@@ -169,8 +169,9 @@ impl RecipientCount<'_> {
             return;
         }
 
-        let all = state.subscriptions().values();
-        let matching: Vec<_> = all
+        let matching: Vec<_> = state
+            .subscriptions()
+            .values()
             .filter(|one| self.examine(&one.filter) && !state.is_outside(self.topic))
             .cloned()
             .collect();
@@ -201,7 +202,7 @@ impl RecipientCount<'_> {
             self.found.online += 1;
         } else if has_own_copy {
             self.found.offline += 1;
-        } else if let Some((miss, filter)) = closest.filter(|_| !is_member) {
+        } else if !is_member && let Some((miss, filter)) = closest {
             let missed = self.found.missed.entry(miss).or_insert_with(|| Missed {
                 sessions: 0,
                 client_id: entry.client_id.to_string(),

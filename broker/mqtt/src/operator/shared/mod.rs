@@ -101,8 +101,9 @@ impl MqttAdmin {
             };
 
             let names = self.0.share_lag.coordinator.stored_names(usize::MAX);
-            let page = capped.page(names.into_iter().filter(is_selected), ToString::to_string)?;
-            let mut page = page.filter_map(|name| Some(unmeasured(format!("{PREFIX}{name}"))));
+            let mut page = capped
+                .page(names.into_iter().filter(is_selected), ToString::to_string)?
+                .filter_map(|name| Some(unmeasured(format!("{PREFIX}{name}"))));
             page.unreachable = self.measure_shared(&mut page.items).await;
             Ok(page)
         })

@@ -175,7 +175,7 @@ impl ShareLagSampler {
         {
             from = next_unfinished(progress, known.offset);
             let is_valid = from == known.offset && core.env.uptime() < known.valid_until;
-            if let Some(timestamp) = known.timestamp.filter(|_| is_valid) {
+            if is_valid && let Some(timestamp) = known.timestamp {
                 return LagTime::since(timestamp, &core.env.timeline());
             }
         }

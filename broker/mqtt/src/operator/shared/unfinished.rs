@@ -227,9 +227,14 @@ impl<'a> UnfinishedReader<'a> {
     }
 
     fn matches(&self, id: PartitionId, record: &Scanned<'_>) -> bool {
-        let alias = record.alias().filter(|_| !presence::is_name(self.filter));
+        let alias = record.alias();
+        let name = match alias.as_deref() {
+            Some(alias) if !presence::is_name(self.filter) => alias,
+            _ => record.topic,
+        };
+
         let in_progress = &self.position.in_progress;
-        topic::matches(self.filter, alias.as_deref().unwrap_or(record.topic))
+        topic::matches(self.filter, name)
             && !in_progress.excludes(id, record.offset, record.transaction)
     }
 }

@@ -247,8 +247,10 @@ impl Checkpoints {
         let mut dispatchers = self.delivery.dispatchers.all();
         dispatchers.retain(|dispatcher| {
             let done = dispatcher.tail.done();
-            let highest = self.highest.entry(dispatcher.tail.partition());
-            let highest = highest.or_insert(dispatcher.origin);
+            let highest = self
+                .highest
+                .entry(dispatcher.tail.partition())
+                .or_insert(dispatcher.origin);
             self.unwritten += (done.0 - (*highest).max(dispatcher.origin).0).max(0);
             *highest = done.max(*highest);
             // A successor of a dispatcher may have started lower, at a replica that lags.
@@ -376,7 +378,7 @@ impl Checkpoints {
                 failed.insert(index);
             }
             let referrer = Referrer {
-                stored: summary.filter(|_| is_durable),
+                stored: if is_durable { summary } else { None },
                 index,
                 entry,
             };
@@ -407,7 +409,11 @@ impl Checkpoints {
                 return Vec::new();
             }
 
-            summary = SessionSummary::of(state, generation).filter(|_| may_refer);
+            summary = if may_refer {
+                SessionSummary::of(state, generation)
+            } else {
+                None
+            };
             if let (Some(summary), Some(former)) = (&mut summary, &former)
                 && former.generation == generation
             {

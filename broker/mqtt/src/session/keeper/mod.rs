@@ -170,7 +170,7 @@ impl Keeper {
             let earliest = if sweeps { ALWAYS } else { ALWAYS + 1 };
             if sweeps {
                 let is_done = self.register_all(self.sessions.unclaimed()).await;
-                seen = cluster_view.filter(|_| is_done);
+                seen = if is_done { cluster_view } else { None };
                 sweep_due_at = now + sweep_pause(now - changed_at, self.sessions.stored_online());
             }
 
@@ -219,8 +219,12 @@ impl Keeper {
             let time = self.core.env.deletion_timeline();
             {
                 let known = part.known.lock();
-                let step = known.table.due_after(from.as_ref()).take(SCAN_STEP);
-                let step: Vec<&Due> = step.take_while(|(due, _)| due <= times.end()).collect();
+                let step: Vec<&Due> = known
+                    .table
+                    .due_after(from.as_ref())
+                    .take(SCAN_STEP)
+                    .take_while(|(due, _)| due <= times.end())
+                    .collect();
                 let Some(&last) = step.last() else {
                     return is_done;
                 };

@@ -151,8 +151,8 @@ impl SessionLifecycle {
             return Err(ErrorCode::NotCoordinator);
         }
 
-        let entry = match caller.filter(|_| session.is_fresh()) {
-            Some(caller) => {
+        let entry = match caller {
+            Some(caller) if session.is_fresh() => {
                 let id = self.core.env.random_uuid();
                 let mut state =
                     SessionState::new(id, caller.clone(), user, self.sessions.queue_limits());
@@ -169,13 +169,17 @@ impl SessionLifecycle {
                 self.sessions.entries.insert(entry.clone());
                 entry
             }
-            None => Box::pin(self.restore(client, session, former)).await,
+            _ => Box::pin(self.restore(client, session, former)).await,
         };
 
         // A later claim may have been admitted or applied before there was an entry to be lost.
         let newer = {
             let known = part.known.lock();
-            let admitted = known.admitted.claim(client).filter(|_| claim.is_none());
+            let admitted = if claim.is_none() {
+                known.admitted.claim(client)
+            } else {
+                None
+            };
             admitted.or_else(|| known.claim(client))
         };
         if let Some(newer) = newer {

@@ -190,7 +190,9 @@ impl SessionLifecycle {
         if self.fence(&entry) {
             let is_parkable = entry.state.lock().is_parkable();
             let stored = self.leave(&entry, &Disconnect::LOST).await;
-            last_write = stored.filter(|_| is_parkable);
+            if is_parkable {
+                last_write = stored;
+            }
         }
 
         let (epoch, will) = {

@@ -182,8 +182,11 @@ fn with_pending<T>(
     read: impl FnOnce(&PendingRetained) -> Option<T>,
 ) -> Option<T> {
     let state = entry.state.lock();
-    let pending = state.inbox().get()?.retained();
-    read(pending.filter(|_| !state.is_gone())?)
+    if state.is_gone() {
+        return None;
+    }
+
+    read(state.inbox().get()?.retained()?)
 }
 
 // === impl RetainedJoins ===

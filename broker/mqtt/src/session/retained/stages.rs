@@ -64,10 +64,12 @@ impl PendingRetained {
         });
 
         for ((subscription, is_new), is_empty) in wanted.iter().zip(are_empty) {
-            let phase = self.take_at(subscription, Stage::Joining);
-            let Some(mut phase) = phase.filter(|_| !is_empty) else {
+            let Some(mut phase) = self.take_at(subscription, Stage::Joining) else {
                 continue;
             };
+            if is_empty {
+                continue;
+            }
             let Some([of_new, of_repeated]) = &timeouts else {
                 self.start_pass(phase);
                 continue;
@@ -146,11 +148,16 @@ impl PendingRetained {
         task: u64,
         joined: &[Arc<Subscription>],
     ) -> Option<bool> {
-        self.late_task.filter(|own| *own == task)?;
+        if self.late_task != Some(task) {
+            return None;
+        }
+
         let was_noting = std::mem::take(&mut self.is_joining_late);
-        for subscription in joined.iter().filter(|_| was_noting) {
-            if let Some(phase) = self.take_at(subscription, Stage::JoiningLate) {
-                self.start_pass(phase);
+        if was_noting {
+            for subscription in joined {
+                if let Some(phase) = self.take_at(subscription, Stage::JoiningLate) {
+                    self.start_pass(phase);
+                }
             }
         }
 

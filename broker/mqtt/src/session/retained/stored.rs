@@ -29,12 +29,15 @@ const WALK_BYTES_MAX: usize = 4 << 20;
 /// Returns the session's unsent retained messages in stored form: the filters of QoS 0 and 1
 /// subscriptions, and the cursors of QoS 2 subscriptions.
 pub(crate) fn retained_record(inbox: &Inbox) -> (Vec<String>, Vec<WalkRecord>) {
-    let Some(pending) = inbox.retained().filter(|_| has_unsent_retained(inbox)) else {
-        return (Vec::new(), Vec::new());
+    let pending = match inbox.retained() {
+        Some(pending) if has_unsent_retained(inbox) => pending,
+        _ => return (Vec::new(), Vec::new()),
     };
 
-    let phases = pending.phases.iter();
-    let plain = phases.filter(|(_, phase)| matches!(phase.stored, StoredPhase::Filter));
+    let plain = pending
+        .phases
+        .iter()
+        .filter(|(_, phase)| matches!(phase.stored, StoredPhase::Filter));
     let bytes: usize = plain.clone().map(|(filter, _)| filter.len()).sum();
     let filters = if bytes > FILTER_BYTES_MAX {
         vec![ALL_FILTERS.to_owned()]

@@ -101,8 +101,8 @@ impl Appends {
     /// outcome, and so retries in order.
     pub(crate) fn chain(&self, qos: QoS) -> Option<AppendChain> {
         (qos != QoS::AtMostOnce).then(|| {
-            let mut chain = self.chain.lock();
-            let chain = chain.get_or_insert_default();
+            let mut guard = self.chain.lock();
+            let chain = guard.get_or_insert_default();
             chain.reset_if_unshared();
             chain.clone()
         })

@@ -166,8 +166,8 @@ impl Sessions {
         let append = self
             .store
             .append_of(&tombstones, mainstem_log::Ack::Durable);
-        let stored = async { partition.append(append).await?.await };
-        let stored = self.core.env.timeout(APPLY_WAIT, stored).await;
+        let storing = async { partition.append(append).await?.await };
+        let stored = self.core.env.timeout(APPLY_WAIT, storing).await;
         stored.ok()?.ok().map(drop)
     }
 }
@@ -227,9 +227,11 @@ impl Admission<'_> {
         let client = &*guard.client;
         let recent = known.admitted.claims.get(client).cloned();
         let (present, user) = recent.unwrap_or_else(|| {
-            let session = known
-                .session(client)
-                .filter(|_| guard.kind == GuardKind::New);
+            let session = if guard.kind == GuardKind::New {
+                known.session(client)
+            } else {
+                None
+            };
             let user = session.and_then(|session| session.user());
             (known.claim(client), user.map(Arc::new))
         });
@@ -267,11 +269,15 @@ impl Admission<'_> {
 /// Whether this node holds the client's session without an ownership claim. If so, the node writes
 /// a claim, so that the node which wants the session learns whom to ask.
 fn is_contested(sessions: &Sessions, client: &str) -> bool {
-    let entry = sessions.entries.get(client);
-    let entry = entry.filter(|entry| entry.state.lock().claim().is_none());
-    entry
-        .map(|entry| sessions.owners.contest(entry.client_id.clone()))
-        .is_some()
+    let Some(entry) = sessions.entries.get(client) else {
+        return false;
+    };
+    if entry.state.lock().claim().is_some() {
+        return false;
+    }
+
+    sessions.owners.contest(entry.client_id.clone());
+    true
 }
 
 /// Checks that every shared offset vector which a batch of session `records` refers to is in the

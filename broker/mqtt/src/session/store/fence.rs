@@ -246,15 +246,23 @@ impl Sessions {
             .partition(id)
             .is_none_or(|partition| partition.epoch() < since);
         if is_behind || !gate.has_current_image {
-            let newest = self.core.env.timeout(APPLY_WAIT, self.core.newest_image());
-            let newest = newest.await.ok().and_then(Result::ok);
+            let newest = self
+                .core
+                .env
+                .timeout(APPLY_WAIT, self.core.newest_image())
+                .await
+                .ok()
+                .and_then(Result::ok);
             image = newest.ok_or(AppendError::NotLeader)?;
             gate.has_current_image = true;
         }
 
         let record = image.partition(id).ok_or(AppendError::NotLeader)?;
-        let segments = record.segments.iter().rev();
-        let mut later = segments.take_while(|segment| segment.epoch >= since);
+        let mut later = record
+            .segments
+            .iter()
+            .rev()
+            .take_while(|segment| segment.epoch >= since);
         if later.any(|segment| segment.leader_member() != claim.owner) {
             return Err(AppendError::InvalidProducerEpoch);
         }

@@ -66,12 +66,17 @@ impl KeeperRule {
 impl Sessions {
     pub(crate) fn cluster_view(&self) -> ClusterView {
         let image = self.core.image();
-        let brokers = image.brokers.values();
-        let members = brokers.map(|broker| Member::new(broker.id, broker.incarnation));
-        let brokers = members.map(|member| (member, is_owner_live(&image, member)));
+        let brokers = image
+            .brokers
+            .values()
+            .map(|broker| Member::new(broker.id, broker.incarnation))
+            .map(|member| (member, is_owner_live(&image, member)));
+
         let parts = self.owners.parts();
-        let led = parts.iter().map(|part| part.index);
-        let led = led.filter(|index| self.core.leads(self.store.partition_id(*index)));
+        let led = parts
+            .iter()
+            .map(|part| part.index)
+            .filter(|index| self.core.leads(self.store.partition_id(*index)));
         let private = parts.iter().filter(|part| self.owners.is_private(part));
         (brokers.collect(), led.collect(), private.count())
     }
@@ -94,9 +99,12 @@ impl Sessions {
         let count = |part: &SessionsPartition| {
             let keeping = KeeperRule::of(self, part);
             let known = part.known.lock();
-            let kept = known.table.offline();
-            let kept = kept.filter(|(owner, _)| keeping.keeps_for(*owner));
-            kept.map(|(_, count)| count).sum::<usize>()
+            known
+                .table
+                .offline()
+                .filter(|(owner, _)| keeping.keeps_for(*owner))
+                .map(|(_, count)| count)
+                .sum::<usize>()
         };
         self.owners.parts().iter().map(count).sum()
     }
@@ -154,8 +162,8 @@ impl Sessions {
             let keeping = KeeperRule::of(self, part);
             let mut after: Option<Arc<str>> = None;
             loop {
-                let from = after.take();
-                let from = from.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+                let last = after.take();
+                let from = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
                 for (client, stored) in part.known.lock().table.sessions(from).take(SCAN_STEP) {
                     if keeping.keeps(stored) && is_wanted(stored) {
                         found.push(client.clone());

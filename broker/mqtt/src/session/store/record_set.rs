@@ -59,8 +59,9 @@ fn inline_records(mut rest: &[u8]) -> impl Iterator<Item = Record<'_>> {
 fn inline_with(inline: &[u8], key: &[u8], value: Option<&[u8]>) -> Option<Box<[u8]>> {
     let lower = inline_records(inline).take_while(|record| record.key < key);
     let (before, rest) = inline.split_at(lower.map(Record::inline_bytes).sum());
-    let former = inline_records(rest).next();
-    let former = former.filter(|record| record.key == key);
+    let former = inline_records(rest)
+        .next()
+        .filter(|record| record.key == key);
     let after = &rest[former.map_or(0, Record::inline_bytes)..];
 
     let Some(value) = value else {

@@ -94,8 +94,10 @@ impl SessionWriter {
             claim,
             kind: GuardKind::Present,
         };
-        let ticket = self.append_owned(guard, &records).await;
-        let ticket = ticket.map_err(|error| append_error(&error))?;
+        let ticket = self
+            .append_owned(guard, &records)
+            .await
+            .map_err(|error| append_error(&error))?;
         Ok(Some((ticket, records)))
     }
 

@@ -110,8 +110,9 @@ impl Subscriptions {
                     return replay_begin(&open, id, parked);
                 }
 
-                let own = all.values();
-                let own = own.filter(|one| one.is_plain() && self.wants(image, one, topic));
+                let own = all
+                    .values()
+                    .filter(|one| one.is_plain() && self.wants(image, one, topic));
                 let has_qos = || own.clone().any(|one| one.options.qos > QoS::AtMostOnce);
                 let first = || {
                     let wanting = wanting.get_or_init(|| own.clone().collect());
@@ -140,9 +141,10 @@ impl Subscriptions {
 
         let count = topic.partitions.len();
         let wants = |subscription: &&Arc<Subscription>| self.wants(image, subscription, topic);
-        let replays = state.inbox().replay_filters();
-        let replays = replays.filter_map(|filter| state.subscriptions().get(filter));
-        let mut streams: Vec<_> = replays
+        let mut streams: Vec<_> = state
+            .inbox()
+            .replay_filters()
+            .filter_map(|filter| state.subscriptions().get(filter))
             .filter(wants)
             .map(|one| one.replay_number())
             .collect();

@@ -276,8 +276,12 @@ impl Subscriptions {
         }
         let own: Vec<_> = {
             let state = entry.state.lock();
-            let all = state.subscriptions().values();
-            all.filter(|sub| sub.is_plain()).cloned().collect()
+            state
+                .subscriptions()
+                .values()
+                .filter(|sub| sub.is_plain())
+                .cloned()
+                .collect()
         };
         if own.iter().all(|sub| sub.narrowed.is_none()) {
             return;

@@ -95,8 +95,9 @@ impl Wills {
         let kind = PublishKind::new(due.will.qos, due.will.retain);
         let rights = rules.map(|rules| rules.compile_for(&due.caller, kind));
 
-        let present = publisher.destination(&due.caller, topic, rights.as_ref());
-        let mut destination = present.await?;
+        let mut destination = publisher
+            .destination(&due.caller, topic, rights.as_ref())
+            .await?;
         let known = *due.attempts.lock();
         if let Some(id) = known.map(|attempts| attempts.intent.partition)
             && destination.partition_id(topic) != id
@@ -118,8 +119,10 @@ impl Wills {
         if is_moved {
             self.router.until_committed(id).await?;
         }
-        let offsets = self.offsets_of_will(attempts.intent, is_moved).await;
-        let offsets = offsets.ok_or_else(unavailable)?;
+        let offsets = self
+            .offsets_of_will(attempts.intent, is_moved)
+            .await
+            .ok_or_else(unavailable)?;
         attempts.searched_to = attempts.searched_to.max(offsets.start);
         *due.attempts.lock() = Some(attempts);
 
@@ -165,17 +168,18 @@ impl Wills {
         partition: PartitionId,
     ) -> Result<(), PublishError> {
         let known = *due.attempts.lock();
-        let known = known.filter(|attempts| attempts.intent.partition == partition);
-        let mut attempts = known.unwrap_or_else(|| {
-            let since_ms = self.core.env.wall_ms();
-            Attempts::new(
-                WillIntent {
-                    partition,
-                    since_ms,
-                },
-                false,
-            )
-        });
+        let mut attempts = known
+            .filter(|attempts| attempts.intent.partition == partition)
+            .unwrap_or_else(|| {
+                let since_ms = self.core.env.wall_ms();
+                Attempts::new(
+                    WillIntent {
+                        partition,
+                        since_ms,
+                    },
+                    false,
+                )
+            });
         *due.attempts.lock() = Some(attempts);
 
         while !attempts.is_durable && self.core.image().feature_level >= FeatureLevel::V3 {

@@ -191,7 +191,8 @@ impl Wills {
             if self.publisher.retained.is_last_value(will.partition) {
                 watch = Some(pending.watch_key(&partition, &append).await?);
             }
-            let repeat = self.repeat_after(will, &guard.client).await?;
+            let found = self.repeat_after(will, &guard.client).await?;
+            let repeat = if may_repeat { found } else { None };
             Ok::<_, PublishError>((pending, turn, watch, repeat))
         };
         let read = self.core.env.timeout(APPLY_WAIT, Box::pin(reading)).await;
@@ -199,7 +200,7 @@ impl Wills {
             return Err(AppendError::NotLeader);
         };
 
-        let (first, second) = match repeat.filter(|_| may_repeat) {
+        let (first, second) = match repeat {
             Some(repeat) if fit_one_batch(&will.item, &repeat) => {
                 let pair = Append::Pair {
                     first: Box::new(append),

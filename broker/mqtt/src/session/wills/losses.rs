@@ -138,9 +138,13 @@ impl Losses {
     /// Returns the time from which this node has failed a connection that ends now, or `None` for an
     /// ordinary end. `is_sent_away` is true if this node has ended the connection for its own sake.
     pub(crate) fn own_loss(&self, connected_at_ms: i64, is_sent_away: bool) -> Option<TimestampMs> {
-        self.origin().filter(|_| self.has_others())?;
-        let outage = self.outage();
-        let outage = outage.filter(|began| connected_at_ms <= self.wall_ms(*began));
+        if self.origin().is_none() || !self.has_others() {
+            return None;
+        }
+
+        let outage = self
+            .outage()
+            .filter(|began| connected_at_ms <= self.wall_ms(*began));
         let lost_at = outage.or_else(|| is_sent_away.then(|| self.core.env.now()))?;
         Some(TimestampMs(self.wall_ms(lost_at) - MARGIN_MS))
     }

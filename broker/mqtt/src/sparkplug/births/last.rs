@@ -94,8 +94,9 @@ impl LastBirths {
         let mut deaths = Vec::new();
         while start < end && !self.sought.is_empty() {
             let from = Offset(end.0.saturating_sub(step)).max(start);
-            let births = self.sought.keys();
-            let topics: BTreeSet<_> = births
+            let topics: BTreeSet<_> = self
+                .sought
+                .keys()
                 .flat_map(|birth| [birth.clone(), death_of(birth)])
                 .collect();
             let filters = if self.sought.len() <= NAMED_SENDERS_MAX {
@@ -135,9 +136,11 @@ impl LastBirths {
         for death in deaths {
             let topic = Topic::parse(&death.topic)?;
             let offset = death.receipt.offset;
-            let found = self
-                .last_before(&topic.birth(), offset)
-                .filter(|_| topic.device.is_none());
+            let found = if topic.device.is_none() {
+                self.last_before(&topic.birth(), offset)
+            } else {
+                None
+            };
             let birth = found.and_then(|found| found.birth.clone());
             let counts = move |death: &SparkplugRecord| {
                 birth.is_none_or(|birth| !birth.outlives(&death.payload))

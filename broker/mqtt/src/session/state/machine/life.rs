@@ -254,7 +254,9 @@ impl SessionState {
 
     /// Applies the way in which the detached connection ended to the expiry and the will.
     pub(crate) fn disconnect(&mut self, end: &Disconnect, expiry_s_max: u32) {
-        if let Some(expiry_s) = end.session_expiry_s.filter(|_| self.is_persistent()) {
+        if let Some(expiry_s) = end.session_expiry_s
+            && self.is_persistent()
+        {
             self.expiry_s = expiry_s.min(expiry_s_max);
         }
         if !end.publish_will {
@@ -359,9 +361,13 @@ impl SessionState {
             return None;
         }
 
-        let claim = self.claim();
+        let claim_to_fence = if self.is_online() || self.pending().is_some() {
+            self.claim()
+        } else {
+            None
+        };
         let loss = Loss {
-            claim_to_fence: claim.filter(|_| self.is_online() || self.pending().is_some()),
+            claim_to_fence,
             timers_to_cancel: self.life.abandon(),
         };
 

@@ -199,7 +199,9 @@ impl SessionState {
 
     /// Whether the client has a mount point, and `topic` is outside it (I-MQTT-17).
     pub(crate) fn is_outside(&self, topic: &str) -> bool {
-        (self.mount_point.as_ref()).is_some_and(|mount_point| mount_point.strip(topic).is_none())
+        self.mount_point
+            .as_ref()
+            .is_some_and(|mount_point| mount_point.strip(topic).is_none())
     }
 
     pub(crate) fn inbox(&self) -> &LazyInbox {

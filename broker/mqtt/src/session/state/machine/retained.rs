@@ -87,7 +87,10 @@ impl SessionState {
     }
 
     fn retained_unless_gone(&mut self) -> Option<&mut PendingRetained> {
-        let is_gone = self.is_gone();
-        self.inbox.used()?.retained_mut().filter(|_| !is_gone)
+        if self.is_gone() {
+            return None;
+        }
+
+        self.inbox.used()?.retained_mut()
     }
 }

@@ -110,13 +110,14 @@ fn caller_of(client: &str, record: Option<&SessionRecord>) -> (Caller, Option<Ar
     let unknown = SocketAddr::new(IpAddr::from([0; 4]), 0);
     let mut caller = Caller::anonymous(mainstem_broker_core::Protocol::Mqtt, unknown, client);
     caller.login_rights = record.and_then(|record| record.login_rights.clone());
-    let user = record.and_then(|record| record.user.as_ref());
-    let user = user.map(|(user, address)| {
-        caller.principal = user.principal.clone();
-        caller.user_id = user.id.map(|id| id.0);
-        caller.address.set_ip(*address);
-        Arc::new(user.clone())
-    });
+    let user = record
+        .and_then(|record| record.user.as_ref())
+        .map(|(user, address)| {
+            caller.principal = user.principal.clone();
+            caller.user_id = user.id.map(|id| id.0);
+            caller.address.set_ip(*address);
+            Arc::new(user.clone())
+        });
     (caller, user)
 }
 
@@ -380,9 +381,8 @@ impl SessionState {
                 starts = record.starts.into();
             }
             let restored =
-                restore_subscription(&filter, record.options, &starts, record.in_progress);
-            let restored =
-                restored.map(|subscription| (subscription.full.clone(), Arc::new(subscription)));
+                restore_subscription(&filter, record.options, &starts, record.in_progress)
+                    .map(|subscription| (subscription.full.clone(), Arc::new(subscription)));
             state.subscriptions.extend(restored);
         }
         state.has_restored_subscriptions = true;

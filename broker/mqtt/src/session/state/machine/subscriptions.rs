@@ -161,7 +161,9 @@ impl SessionState {
         self.has_restored_subscriptions &= replaced
             .as_ref()
             .is_some_and(|former| subscription.repeats(former));
-        if let Some(start) = subscription.replay.clone().filter(|_| slot.is_some()) {
+        if slot.is_some()
+            && let Some(start) = subscription.replay.clone()
+        {
             self.inbox.add_replay(full, start, &[], slot);
         }
         self.note_subscription_bytes(bytes);
@@ -412,9 +414,13 @@ impl Matcher {
         let known = self.version.replace(state.subscriptions_version);
         let is_own =
             |one: &&Arc<Subscription>| one.group.is_none() && one.replay_number() == stream;
-        let replays = state.inbox.replay_filters();
-        let mut replays = replays.filter_map(|filter| state.subscriptions.get(filter));
-        self.replay = replays.find(is_own).cloned();
+        self.replay = state
+            .inbox
+            .replay_filters()
+            .filter_map(|filter| state.subscriptions.get(filter))
+            .find(is_own)
+            .cloned();
+
         let plain = stream.is_none().then(|| state.subscriptions.values());
         let own = plain
             .into_iter()
