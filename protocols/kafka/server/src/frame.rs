@@ -144,6 +144,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             .ok()
             .filter(|length| (FRAME_BYTES_MIN..=self.limits.frame_bytes_max).contains(length))
             .ok_or(FrameError::Length(claimed))?;
+
         let mut memory = self.memory.request(length);
         self.ack_wish.set(length <= PROMPT_BYTES_MAX);
         let mut body: Vec<u8> = Vec::new();
@@ -157,6 +158,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             let room = body.capacity().min(length) - body.len();
             self.fill(&mut body, room).await?;
         }
+
         self.ack_wish.set(false);
         self.earned = length.min(self.earned_max);
         Ok(Frame {
@@ -175,6 +177,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             .ok()
             .filter(|length| *length <= bytes_max)
             .ok_or(FrameError::LoginLength(claimed))?;
+
         let mut body: Vec<u8> = Vec::new();
         while body.len() < length {
             if body.len() == body.capacity() {
@@ -190,6 +193,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             let room = body.capacity().min(length) - body.len();
             self.fill(&mut body, room).await?;
         }
+
         Ok(Bytes::from(body))
     }
 
@@ -236,6 +240,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             self.ahead.copy_within(self.start..self.end, 0);
             self.end -= self.start;
             self.start = 0;
+
             let begun = self.end > 0;
             let (limit, late) = if begun {
                 (self.stall(), FrameError::Stalled)
@@ -250,6 +255,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 Ok(read) => self.end += read?,
             }
         }
+
         let mut bytes = [0; LENGTH_BYTES];
         bytes.copy_from_slice(&self.ahead[self.start..self.start + LENGTH_BYTES]);
         self.start += LENGTH_BYTES;

@@ -100,6 +100,7 @@ impl KafkaServer {
             config,
         };
         let context = Arc::new(context);
+
         if !context.broker.is_gateway() {
             connection::serve_gateways(&context);
         }

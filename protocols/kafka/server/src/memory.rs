@@ -170,6 +170,7 @@ impl RequestMemory {
         let fits_pool = wanted <= pool.bytes_max();
         let is_tiny = self.bytes <= OWN_BYTES;
         let is_small = self.bytes.max(self.frame_bytes) <= SMALL_BYTES_MAX;
+
         let held = &mut self.own;
         // The semaphores are never closed. If one were, continuing would be better than blocking.
         let as_first_request = async move {
@@ -181,6 +182,7 @@ impl RequestMemory {
             }
             Some(shared.reserve.budget.acquire(wanted).await)
         };
+
         tokio::select! {
             biased;
             lease = pool.acquire(wanted), if fits_pool => {

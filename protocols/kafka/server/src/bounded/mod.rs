@@ -137,6 +137,7 @@ impl Walker<'_> {
             return Err(DecodeError::Count { count, remaining });
         }
         self.charge(count, TAG_BYTES)?;
+
         for _ in 0..count {
             let tag = self.reader.varint()?;
             let size = self.reader.varint()? as usize;
@@ -144,6 +145,7 @@ impl Walker<'_> {
                 self.skip(1, size)?;
                 continue;
             };
+
             // The codec reads a known tag by type and ignores the declared size, so both must
             // agree.
             let start = self.reader.position();

@@ -174,6 +174,7 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         let mechanism = self.answer_handshake(security, handshake, asked).await?;
         let authenticator = security.authenticator();
         let mut exchange = authenticator.sasl(&self.client.caller, mechanism);
+
         loop {
             let token = self.next_token(security, handshake).await?;
             let began = self.shared.context.env.now();
@@ -183,6 +184,7 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
                 let end = End::Renewal("the mechanism must not change");
                 return Err(self.fail(&token, end).await);
             }
+
             let (login, response) = match exchange.step(&token.bytes).await {
                 Ok(SaslStep::Done { login, response }) => (login, response),
                 Ok(SaslStep::Challenge(challenge)) => {
@@ -191,12 +193,14 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
                 }
                 Err(error) => return Err(self.fail(&token, error.into()).await),
             };
+
             if present.is_some() && login.principal != self.client.caller.principal {
                 let caller = &self.client.caller;
                 authenticator.reject(caller, "other_user", began).await;
                 let end = End::Renewal("the user must not change");
                 return Err(self.fail(&token, end).await);
             }
+
             // A SASL listener asks for no client certificate.
             let mut session = match self.admit(security, &login, &[], began).await {
                 Ok(session) => session,
@@ -237,6 +241,7 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
                 request: None,
             });
         }
+
         let (request, frame) = self.next_request(security).await?;
         if request.api().key == ApiKey::SaslAuthenticate {
             let asked: SaslAuthenticateRequest = self.decode(request, frame)?;
@@ -245,6 +250,7 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
                 request: Some(request),
             });
         }
+
         request.unsupported(&self.shared.context)?;
         let end = self.out_of_order(security, request).await;
         let code = self.code(request, ErrorCode::IllegalSaslState);
@@ -326,6 +332,7 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         let Some(request) = token.request.filter(|_| !is_busy) else {
             return end;
         };
+
         let response = SaslAuthenticateResponse::default()
             .with_error_code(self.code(request, ErrorCode::SaslAuthenticationFailed))
             .with_error_message(Some(StrBytes::from_string(end.to_string())));

@@ -261,6 +261,7 @@ async fn pipeline(
         answers,
         client: &mut *client,
     };
+
     let mut writing = Box::pin(writer::write_responses(shared, output, queue));
     // The writer is polled first, so that ready responses go out before more requests are read.
     let (end, is_writing) = tokio::select! {
@@ -271,6 +272,7 @@ async fn pipeline(
             (Some(end), is_writing)
         }
     };
+
     let report = |end| rejections::closed(&shared.context.metrics, &client.caller, id, &end);
     if let Some(end) = end {
         report(end);
@@ -309,6 +311,7 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
             .accept(self.client.caller.address.ip());
         let wait = wait.ok_or(End::ConnectionRate)?;
         self.mute(wait).await;
+
         let limit = Duration::from_millis(context.config.security.login_timeout_ms);
         let limit = limit.saturating_sub(pending.elapsed + wait);
         self.log_in(pending, limit).await
@@ -351,6 +354,7 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         let request = self.identify(session, &bytes)?;
         session.check(request.began)?;
         self.client.start_metering(context)?;
+
         // The writer lives as long as this half, so the queue is open.
         let place = self.answers.reserve().await.map_err(|_| End::Drain)?;
         let key = request.api().key;
@@ -360,6 +364,7 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         if key != ApiKey::Produce {
             shared.in_flight.idle().await;
         }
+
         let mut call = shared.call(self.client, request);
         let served = if let Some(fallback) = request.unsupported(context)? {
             fallback
@@ -368,10 +373,12 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
             let version = call.version;
             let client = &call.caller.client_id;
             tracing::debug!(api, version, %client, "kafka request");
+
             let frame_bytes = bytes.len();
             let (body, cost) = request.body(bytes)?;
             memory.grow(cost).await;
             call.may_park = is_fetch(key) && memory.try_park();
+
             let correlation = request.correlation;
             let began = request.began;
             if let Some(upstreams) = &self.client.upstreams {
@@ -411,9 +418,11 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
                 Box::pin(handlers::serve(&call, correlation, body)).await?
             }
         };
+
         let has_records = served.lease.is_some();
         shared.in_flight.add(memory.bytes());
         place.send(QueuedResponse::new(request, served, memory));
+
         let mut pause = call.throttle.time();
         if has_records {
             // The next request of a consumer that does not read must hold no request memory.
@@ -514,6 +523,7 @@ impl Request {
         if api.serves(version) {
             return Ok(None);
         }
+
         let key = api.key as i16;
         let chain = handlers::api_versions::fallback(api, self.correlation);
         let chain = chain.ok_or(DecodeError::Unsupported { key, version })?;

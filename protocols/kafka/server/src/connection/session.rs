@@ -77,6 +77,7 @@ impl Session {
         let configured_ms = i64::try_from(context.config.security.reauth_ms_max).ok();
         let configured_ms = configured_ms.filter(|ms| *ms > 0);
         let lifetime_ms = token_ms.into_iter().chain(configured_ms).min();
+
         let now = context.env.now();
         let after = |ms: i64| now.saturating_add(Duration::from_millis(ms.unsigned_abs()));
         self.expiry = lifetime_ms.map(|ms| Expiry {

@@ -42,6 +42,7 @@ pub(super) async fn write_responses<W: AsyncWrite + Unpin>(
                     }
                 }
             };
+
             let elapsed = env.now().saturating_sub(waiting.began);
             shared.context.metrics.finished(waiting.api, elapsed);
             gathered.held.push((waiting.memory, waiting.served.lease));
@@ -50,13 +51,16 @@ pub(super) async fn write_responses<W: AsyncWrite + Unpin>(
                 Outcome::Silent => {}
                 Outcome::Close(why) => end = Some(why),
             }
+
             if end.is_none() && gathered.chain.len() < GATHER_BYTES_MAX {
                 next = queue.try_recv().ok();
             }
         }
+
         let flushed = gathered.flush(shared, &mut output).await;
         end.map_or(flushed, Err)?;
     }
+
     // The reader is done and everything is written. The peer may be gone already.
     let _ = env.timeout(SHUTDOWN_MAX, output.shutdown()).await;
     Ok(())

@@ -142,6 +142,7 @@ impl<'a> Writer<'a> {
             self.fields.put_i16(response.error);
             self.fields.put_i32(response.session_id);
         }
+
         self.count(response.topics.len());
         for topic in &response.topics {
             if self.version >= 13 {
@@ -155,6 +156,7 @@ impl<'a> Writer<'a> {
             }
             self.no_tags();
         }
+
         if self.version >= LEADERS_FROM && !response.nodes.is_empty() {
             self.nodes(&response.nodes)
         } else {
@@ -191,6 +193,7 @@ impl<'a> Writer<'a> {
         if self.version >= 5 {
             self.fields.put_i64(partition.log_start);
         }
+
         match (&partition.aborted, self.flexible()) {
             (Some(list), _) => self.count(list.len()),
             (None, true) => self.fields.put_u8(0),
@@ -201,10 +204,12 @@ impl<'a> Writer<'a> {
             self.fields.put_i64(aborted.first_offset.0);
             self.no_tags();
         }
+
         if self.version >= 11 {
             self.fields
                 .put_i32(partition.preferred_replica.unwrap_or(-1));
         }
+
         self.count(partition.bytes());
         if partition.bytes() > 0 {
             self.inserts.push((self.fields.len(), &partition.records));
@@ -220,6 +225,7 @@ impl<'a> Writer<'a> {
             .filter(|_| self.version >= LEADERS_FROM);
         let count = u32::from(partition.diverging.is_some()) + u32::from(leader.is_some());
         put_varint(&mut self.fields, count);
+
         if let Some((epoch, end)) = partition.diverging {
             let mut value = [0; 4 + 8 + 1];
             value[..4].copy_from_slice(&epoch.to_be_bytes());

@@ -68,6 +68,7 @@ impl KeptLookups {
         if !PARTITIONS.contains(&partitions) || broker.is_gateway() {
             return None;
         }
+
         let stamp = Stamp {
             image_version: broker.image().version,
             opened: broker.opened_partitions_count(),
@@ -81,6 +82,7 @@ impl KeptLookups {
             steps_left: 0,
         });
         kept.steps_left = kept.sources.len() * SEARCHES_MAX;
+
         // An earlier wake-up is discarded, because the first read sees all changes so far.
         let _ = kept.notify.notified().now_or_never();
         Some(kept)

@@ -201,6 +201,7 @@ impl Session {
         let Some(entry) = self.entries.get_mut(&place) else {
             return true;
         };
+
         let records = response.bytes() > 0;
         let mut news =
             records || response.diverging.is_some() || response.preferred_replica.is_some();
@@ -214,6 +215,7 @@ impl Session {
             entry.high_watermark = response.high_watermark;
             entry.log_start = response.log_start;
         }
+
         // A partition with records or an error moves to the end. So no partition starves behind a
         // busy one, or behind one whose remote reads keep failing.
         let goes_last = records || response.error != 0;
@@ -302,12 +304,14 @@ impl FetchSessions {
             }
             session
         };
+
         session.update(wanted, forgotten);
         session.epoch = session.epoch.checked_add(1).unwrap_or(1);
         let empty = session.entries.is_empty();
         if empty {
             self.remove(request.id);
         }
+
         Ok(Checkout {
             sessions: self.clone(),
             id: if empty { NO_SESSION } else { request.id },
@@ -331,11 +335,13 @@ impl FetchSessions {
         {
             return NO_SESSION;
         }
+
         let mut draws = (0..ID_DRAWS_MAX).map(|_| (self.env.random_u64() as i32) & i32::MAX);
         let free = draws.find(|id| *id != NO_SESSION && !cache.slots.contains_key(id));
         let Some(id) = free else {
             return NO_SESSION;
         };
+
         let slot = Slot {
             owner,
             session: None,
@@ -389,6 +395,7 @@ impl Cache {
         if now < self.evictable_at {
             return;
         }
+
         let oldest = self
             .slots
             .iter()

@@ -53,6 +53,7 @@ pub(super) async fn confirm(
     let Some((users, id)) = users_for(context, caller).zip(id) else {
         return true;
     };
+
     let is_present = async {
         channel.write_all(&PROBE).await.ok()?;
         receive(channel).await?;

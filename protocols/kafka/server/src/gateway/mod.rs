@@ -117,6 +117,7 @@ async fn scatter(job: &Job<'_>, relay: &mut dyn Relay) -> Result<(), End> {
         }
         sent.push((channel, body));
     }
+
     for (channel, body) in sent {
         let frame = match &channel {
             Some(channel) if waits(call.api().key) => {
@@ -129,6 +130,7 @@ async fn scatter(job: &Job<'_>, relay: &mut dyn Relay) -> Result<(), End> {
             Some(channel) => upstream::receive(channel).await,
             None => None,
         };
+
         match frame {
             Some(frame) => relay.merge(call, frame)?,
             None if relay.merge_incomplete(call) => {}

@@ -87,12 +87,14 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<RelayedProduce, End> {
         // connection.
         request.acks = 1;
     }
+
     let mut ranks = Ranks::default();
     let mut routed = Vec::new();
     for topic in &request.topic_data {
         let indexes = topic.partition_data.iter().map(|data| data.index);
         ranks.add(&name_of(&topic.name, topic.topic_id), indexes);
     }
+
     // The time is read before the waits for channels, so that an earlier failure does not expire
     // during those waits.
     let now = job.context.env.now();
@@ -104,6 +106,7 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<RelayedProduce, End> {
         }
         routed.push((part, channel, way));
     }
+
     // All batches are admitted before any is sent, so a request that closes the connection has no
     // effect.
     for (part, _, way) in &routed {
@@ -111,6 +114,7 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<RelayedProduce, End> {
             order.begin(batch, way, now).map_err(|_| End::Overtaking)?;
         }
     }
+
     let whole = (routed.len() == 1 && is_acknowledged).then_some(body);
     let mut parts = Vec::with_capacity(routed.len());
     for (mut part, channel, _) in routed {
@@ -120,6 +124,7 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<RelayedProduce, End> {
         part.topics = std::mem::take(&mut request.topic_data);
         parts.push((part, send(job, channel, body).await?));
     }
+
     Ok(RelayedProduce {
         context: job.context.clone(),
         order: order.clone(),
@@ -150,6 +155,7 @@ async fn split(call: &Call<'_>, topics: Vec<TopicProduceData>) -> BTreeMap<Optio
     let mut leaders = BTreeMap::new();
     // The first unknown partition waits for the newest metadata, which serves the others too.
     let mut has_waited = false;
+
     for mut topic in topics {
         let partitions = std::mem::take(&mut topic.partition_data);
         let name = if call.version >= TOPIC_IDS_FROM {
@@ -163,6 +169,7 @@ async fn split(call: &Call<'_>, topics: Vec<TopicProduceData>) -> BTreeMap<Optio
             if placement.is_none() && !std::mem::replace(&mut has_waited, true) {
                 placement = call.broker().placement_to_produce(&name, index).await;
             }
+
             let leader =
                 placement.and_then(|place| *leaders.entry(place.partition).or_insert(place.leader));
             let part = parts.entry(leader).or_default();
@@ -181,6 +188,7 @@ async fn split(call: &Call<'_>, topics: Vec<TopicProduceData>) -> BTreeMap<Optio
             }
         }
     }
+
     parts
 }
 
@@ -213,6 +221,7 @@ impl RelayedProduce {
                 Some(frame) => decode_response::<ProduceResponse>(self.version, frame)?.responses,
                 None => self.unknown_outcome(&part.topics),
             };
+
             let now = self.context.env.now();
             let mut results = responses
                 .iter()
@@ -224,6 +233,7 @@ impl RelayedProduce {
                     self.close_if_fenced(batch, code);
                 }
             }
+
             for topic in responses {
                 let key = name_of(&topic.name, topic.topic_id);
                 let place = *places.entry(key).or_insert(topics.len());
@@ -233,9 +243,11 @@ impl RelayedProduce {
                 }
             }
         }
+
         if !self.is_acknowledged {
             return first_error(&topics).map_or(Ok(Outcome::Silent), Err);
         }
+
         let ranks = &self.ranks;
         let name = |topic: &TopicProduceResponse| name_of(&topic.name, topic.topic_id);
         ranks.sort(&mut topics, name);
@@ -244,6 +256,7 @@ impl RelayedProduce {
                 partition.index
             });
         }
+
         let response = ProduceResponse::default()
             .with_responses(topics)
             .with_throttle_time_ms(throttle_time_ms);

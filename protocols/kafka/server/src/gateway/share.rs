@@ -108,6 +108,7 @@ async fn relay(
     memory: &mut RecordMemory,
 ) -> Result<ShareResponse, ErrorCode> {
     let settings = job.call.broker().shares().check(job.call.caller, request)?;
+
     let key = (request.group.clone(), request.member.clone());
     let mut sessions = job.upstreams.shares.lock().await;
     if request.epoch == ShareSession::OPEN {
@@ -119,6 +120,7 @@ async fn relay(
     let session = sessions.get_mut(&key);
     let session = session.ok_or(ErrorCode::ShareSessionNotFound)?;
     session.client.advance(request)?;
+
     let named = request.partitions.keys();
     let mut relay = Relay {
         job,
@@ -131,6 +133,7 @@ async fn relay(
         },
     };
     let relayed = relay.run(session).await;
+
     // A client that gets an error here opens a new session.
     if request.epoch == ShareSession::CLOSE || relayed.is_err() {
         sessions.remove(&key);
@@ -155,6 +158,7 @@ async fn ask(
         .collect();
     let is_fetch = part.limits().is_some();
     let needs_session = named.iter().any(|entry| entry.1) || part.epoch == ShareSession::CLOSE;
+
     let sending = async move {
         // After a login with other rights, the session moves to a new channel before the old
         // channel closes.
@@ -187,6 +191,7 @@ async fn ask(
         let channel = leader.send(call, part, wanted).await.ok_or(lost)?;
         Ok((leader, channel, old))
     };
+
     let exchange = async {
         let env = &job.context.env;
         let sent = env.timeout(ANSWER_LIMIT, Box::pin(sending)).await;
@@ -195,6 +200,7 @@ async fn ask(
         let response = decode_response(&frame.ok_or(lost)?).map_err(|_| lost)??;
         Ok((leader, response))
     };
+
     Reply {
         broker,
         named,
@@ -216,6 +222,7 @@ impl Relay<'_> {
         if limits.bytes_min > 1 && !wait.is_zero() {
             first.records_max = 0;
         }
+
         let mut parts = self.split(session, true);
         if parts.len() > 1 {
             self.acknowledge(session, parts).await;
@@ -224,18 +231,21 @@ impl Relay<'_> {
             }
             parts = self.split(session, false);
         }
+
         let mut has_records = self.pass(session, parts, first).await?;
         loop {
             let left = deadline.saturating_sub(env.now());
             if has_records || left.is_zero() || limits.records_max <= 0 {
                 return Ok(());
             }
+
             if !self.probe(session, limits, left).await {
                 env.sleep(left.min(FAILURE_PAUSE)).await;
             }
             if call.drain.is_cancelled() || self.wanted.is_empty() {
                 return Ok(());
             }
+
             let count = self.wanted.len();
             let parts = self.split(session, false);
             has_records = self.pass(session, parts, limits).await?;
@@ -267,6 +277,7 @@ impl Relay<'_> {
             is_renewal: request.is_renewal,
             ..ShareRequest::default()
         };
+
         let acknowledged = request
             .partitions
             .iter()
@@ -274,6 +285,7 @@ impl Relay<'_> {
         let wanted = self.wanted.iter().filter(|_| request.limits().is_some());
         let mut all: Vec<_> = wanted.map(|id| (*id, Vec::new())).collect();
         all.extend(acknowledged.map(|(id, all)| (*id, all.clone())));
+
         for (id, acknowledgements) in all {
             match self.leader_of(id) {
                 Ok(leader) => {
@@ -288,6 +300,7 @@ impl Relay<'_> {
             }
         }
         self.drop_failed();
+
         if request.epoch == ShareSession::CLOSE {
             for leader in session.leaders.keys() {
                 if parts.iter().all(|entry| entry.0 != *leader) {
@@ -355,6 +368,7 @@ impl Relay<'_> {
                 granted => limits.bytes_max = granted as i32,
             }
         }
+
         let wanted: BTreeSet<_> = self.wanted.iter().copied().collect();
         let mut is_full = false;
         for (broker, mut part) in parts {
@@ -372,6 +386,7 @@ impl Relay<'_> {
                 return Ok(true);
             }
         }
+
         self.memory.release();
         self.drop_failed();
         // If other leaders remain, the client's session continues, because it may hold records of
@@ -413,6 +428,7 @@ impl Relay<'_> {
         limits.wait_ms = i32::try_from(wait.as_millis() + 1).unwrap_or(i32::MAX);
         limits.records_max = 0;
         let wanted: BTreeSet<_> = self.wanted.iter().copied().collect();
+
         let mut asked = Vec::new();
         for (broker, mut part) in self.split(session, false) {
             let Some(leader) = session.leaders.get_mut(&broker) else {
@@ -423,6 +439,7 @@ impl Relay<'_> {
             let channel = leader.send(self.job.call, part, &wanted).await;
             leader.probe = Some(Box::pin(async move { upstream::receive(&*channel?).await }));
         }
+
         let answered = poll_fn(|context| {
             for (_, leader) in session
                 .leaders
@@ -437,6 +454,7 @@ impl Relay<'_> {
             }
             Poll::Pending
         });
+
         if !asked.is_empty() {
             // The result is ignored, because the next pass finds out what has happened.
             let answered = self.job.context.env.timeout(wait, answered);
@@ -466,16 +484,19 @@ impl Leader {
         part.forgotten = all.filter(|id| !kept.contains(id)).collect();
         (part.partitions).retain(|id, all| !all.is_empty() || !self.partitions.contains(id));
         self.partitions = kept;
+
         if part.epoch != ShareSession::CLOSE {
             part.epoch = self.epoch;
         }
         self.epoch = ShareSession::next_epoch(self.epoch);
+
         let fetch = Call {
             api: api::find(ApiKey::ShareFetch as i16)?.0,
             version: RENEWALS_FROM,
             ..call.unmetered()
         };
         upstream::send(&fetch, &self.channel, encode_fetch(&part)).await;
+
         if let Some(probe) = &mut self.probe {
             let frame = probe.await;
             self.probe = None;

@@ -102,10 +102,12 @@ pub(super) async fn send(call: &Call<'_>, mut channel: &Channel, body: Bytes) {
     if call.version >= api.flexible_from {
         header.put_u8(0);
     }
+
     let length = u32::try_from(header.len() - LENGTH_BYTES + body.len()).unwrap_or(u32::MAX);
     header[..LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
     let mut chain = Chain::from(Bytes::from(header));
     chain.push(body);
+
     let env = &call.context.env;
     let mut timer = Timer::default();
     if chain.write(env, &mut timer, &mut channel).await.is_err() {

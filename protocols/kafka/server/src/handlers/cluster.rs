@@ -71,6 +71,7 @@ async fn find(call: &Call<'_>, key_type: i8, key: &str) -> Found {
         host: String::new(),
         port: -1,
     };
+
     let groups = call.broker().groups();
     let transactions = call.broker().transactions();
     let coordinator = match key_type {
@@ -92,6 +93,7 @@ async fn find(call: &Call<'_>, key_type: i8, key: &str) -> Found {
         },
         _ => return rejected(ErrorCode::InvalidRequest, "unknown coordinator key type"),
     };
+
     let reached = coordinator.and_then(|id| {
         let endpoint = match call.view() {
             Some(view) => view.coordinator(key).cloned(),
@@ -126,6 +128,7 @@ pub(crate) async fn describe(
             .with_error_code(call.code(code))
             .with_error_message(Some(text(code.text())));
     }
+
     let cluster = call.cluster();
     let with_fenced = call.version >= FENCED_FROM && request.include_fenced_brokers;
     let advertised = cluster.brokers.into_iter();

@@ -210,6 +210,7 @@ pub(crate) async fn list_resources(
     if let Err(code) = call.authorize(Resource::Cluster) {
         return response.with_error_code(call.code(code));
     }
+
     let asked = match call.version {
         0 => vec![RESOURCE_CLIENT_METRICS],
         _ => request.resource_types,
@@ -217,6 +218,7 @@ pub(crate) async fn list_resources(
     if !asked.iter().all(|kind| LISTED_TYPES.contains(kind)) {
         return response.with_error_code(call.code(ErrorCode::UnsupportedVersion));
     }
+
     let kinds = LISTED_TYPES.into_iter();
     let kinds = kinds.filter(|kind| asked.is_empty() || asked.contains(kind));
     let resources = kinds.flat_map(|kind| {

@@ -38,6 +38,7 @@ pub(crate) async fn elect(call: &Call<'_>, request: ElectLeadersRequest) -> Elec
             0
         });
     }
+
     match elected(call, &request).await {
         Ok(results) => response.replica_election_results = results,
         Err(error) => {
@@ -67,6 +68,7 @@ async fn elected(
         1 => Election::Unclean,
         other => return Err(invalid(format!("unknown election type {other}"))),
     };
+
     let image = call.broker().newest_image().await?;
     let is_all = request.topic_partitions.is_none();
     let asked = request.topic_partitions.clone();
@@ -78,6 +80,7 @@ async fn elected(
         };
         image.partition(id).map(|_| id)
     };
+
     let mut ids = Vec::new();
     for topic in &asked {
         ids.extend(
@@ -89,8 +92,10 @@ async fn elected(
     }
     ids.sort_unstable();
     ids.dedup();
+
     let give_up = give_up(call, request.timeout_ms);
     let outcomes = call.broker().elect_leaders(election, &ids, give_up).await?;
+
     let unknown = Err(ErrorCode::UnknownTopicOrPartition.into());
     let results = asked.iter().map(|topic| {
         let results = topic.partitions.iter().filter_map(|index| {

@@ -122,6 +122,7 @@ fn check(update: &FeatureUpdateKey, cluster: FeatureLevel) -> Result<(), TopicEr
     let level_at = |cluster| feature.map_or(0, |feature| feature.level_at(cluster));
     let level = level_at(cluster);
     let highest = level_at(FeatureLevel::LATEST);
+
     let why = if !UPGRADE_TYPES.contains(&update.upgrade_type) {
         format!("unknown upgrade type {}", update.upgrade_type)
     } else if feature.is_none() {

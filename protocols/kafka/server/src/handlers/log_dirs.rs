@@ -23,12 +23,14 @@ pub(crate) async fn describe(
         // Versions 1 and 2 have no error code, and clients interpret an empty result as a denial.
         return response.with_error_code(call.code(code));
     }
+
     let dir = call.broker().log_dir().await;
     let result = DescribeLogDirsResult::default().with_log_dir(text(dir.path));
     let Some(space) = dir.space else {
         let code = call.code(ErrorCode::KafkaStorageError);
         return response.with_results(vec![result.with_error_code(code)]);
     };
+
     let image = call.broker().image();
     let asked = request.topics.map(|topics| {
         let mut asked = BTreeSet::new();
@@ -39,6 +41,7 @@ pub(crate) async fn describe(
         }
         asked
     });
+
     let mut topics: BTreeMap<&str, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
     for (id, bytes) in dir.partitions {
         let key = (id.topic, id.index.0);
@@ -52,6 +55,7 @@ pub(crate) async fn describe(
             topics.entry(&topic.name).or_default().push(partition);
         }
     }
+
     let topics = topics.into_iter().map(|(name, partitions)| {
         DescribeLogDirsTopic::default()
             .with_name(TopicName(text(name)))

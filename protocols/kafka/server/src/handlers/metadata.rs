@@ -138,6 +138,7 @@ async fn look_up_all(
             }
         }
     }
+
     let results = call
         .broker()
         .auto_create_topics(call.caller, &missing)
@@ -194,6 +195,7 @@ fn too_early_by_id(call: &Call<'_>, request: &MetadataRequest) -> Option<Metadat
     {
         return None;
     }
+
     let rejected = topics.iter().map(|topic| {
         MetadataResponseTopic::default()
             .with_error_code(call.code(ErrorCode::InvalidRequest))
@@ -246,6 +248,7 @@ pub(super) fn partition_facts(
             offline: Vec::new(),
         });
     }
+
     let replicas = replicas_of(image, topic, index);
     let is_alive = |id: &record::BrokerId| {
         let broker = image.brokers.get(id);
@@ -253,6 +256,7 @@ pub(super) fn partition_facts(
     };
     let mut offline = replicas.clone();
     offline.retain(|id| !is_alive(id));
+
     let has_listener = |id: &record::BrokerId| {
         let broker = image.brokers.get(id);
         broker.is_some_and(|broker| broker.listeners.contains_key(&**call.listener))

@@ -172,9 +172,11 @@ pub(crate) fn decode_only(frame: Bytes) -> Result<(), DecodeError> {
     let Some((_, api)) = api::find(key).filter(|(_, api)| api.serves(version)) else {
         return Err(unsupported);
     };
+
     let header = Header::parse(api, version, &frame)?;
     let body = frame.slice(header.body);
     crate::bounded::check(api, version, &body)?;
+
     macro_rules! dispatch {
         ($($key:ident $request:ident $($handler:ident)::+,)*) => {
             match api.key {

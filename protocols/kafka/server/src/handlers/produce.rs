@@ -94,6 +94,7 @@ pub(crate) async fn begin(
     drop(body);
     name_topics(call, &mut request).await;
     call.throttle.charge(Rate::ProducedBytes, frame_bytes);
+
     let acks = match request.acks {
         0 => Ok(Acks::None),
         1 => Ok(Acks::Leader),
@@ -108,6 +109,7 @@ pub(crate) async fn begin(
         Ok(verified) => (Ok(()), verified),
         Err(code) => (Err(code), None),
     };
+
     let mut topics = Vec::with_capacity(request.topics.len());
     let mut record_errors_left = RECORD_ERRORS_MAX;
     for mut topic in request.topics {
@@ -126,6 +128,7 @@ pub(crate) async fn begin(
         }
         topics.push((topic, partitions));
     }
+
     let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0));
     Ok(PendingProduce {
         context: context.clone(),
@@ -218,6 +221,7 @@ async fn verify(
     if acks.is_err() {
         return Ok(None);
     }
+
     let mut targets = Vec::new();
     for topic in &request.topics {
         if !is_unknown_id(topic) && call.allows(Operation::Write, Resource::Topic(&topic.name)) {
@@ -227,6 +231,7 @@ async fn verify(
             targets.extend(partitions.map(|data| (name, PartitionIndex(data.index))));
         }
     }
+
     let transaction = TransactionRef {
         id,
         producer,
@@ -248,6 +253,7 @@ async fn append(
     let batch = data.take_batch(frame_bytes).unwrap_or_default();
     let bytes = batch.len();
     charge_work(bytes).await;
+
     let header = check_framing(call.version, &batch);
     let records = header.as_ref().map_or(0, |header| header.record_count);
     let ticket = match (admitted, header) {
@@ -328,6 +334,7 @@ async fn give_up(
         Some(_) => (began + session_timeout).saturating_sub(context.env.now()),
         None => timeout,
     };
+
     let mut left = timeout;
     loop {
         pause = pause.min(left);
@@ -336,6 +343,7 @@ async fn give_up(
         if left.is_zero() {
             return GiveUpReason::Timeout;
         }
+
         if let Some(drain) = &drain
             && (context.broker.has_lost_controller() || context.broker.is_isolated())
         {
@@ -363,6 +371,7 @@ impl PendingProduce {
         let drain = self.drain.take();
         let mut late = std::pin::pin!(give_up(&context, self.began, self.timeout, drain));
         let mut given_up = None;
+
         let mut responses = Vec::with_capacity(self.topics.len());
         for (topic, partitions) in std::mem::take(&mut self.topics) {
             let mut answers = Vec::with_capacity(partitions.len());
@@ -397,11 +406,13 @@ impl PendingProduce {
                     }
                     Err(error) => Err(error),
                 };
+
                 if result.is_ok() {
                     self.count(bytes, records);
                 }
                 answers.push(self.partition(&topic, index, result));
             }
+
             let response = TopicProduceResponse::default()
                 .with_name(TopicName(topic.name))
                 .with_topic_id(topic.id.unwrap_or_default())
@@ -455,6 +466,7 @@ impl PendingProduce {
                     None => format!("{}-{index}", topic.name),
                 };
                 self.report(partition, &error);
+
                 let record_errors = error.record_errors.into_iter().map(|(index, message)| {
                     BatchIndexAndErrorMessage::default()
                         .with_batch_index(index)
@@ -475,6 +487,7 @@ impl PendingProduce {
                         .with_leader_id(BrokerId(leader.id))
                         .with_leader_epoch(leader.epoch)
                 });
+
                 response
                     .with_current_leader(leader.unwrap_or_default())
                     .with_error_code(error.code.code())

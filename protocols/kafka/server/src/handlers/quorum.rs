@@ -30,6 +30,7 @@ pub(crate) async fn describe(
     if let Err(code) = call.authorize(Resource::Cluster) {
         return failed(code.into());
     }
+
     let is_metadata_log = matches!(
         &request.topics[..],
         [topic] if topic.topic_name.as_str() == CLUSTER_METADATA
@@ -40,6 +41,7 @@ pub(crate) async fn describe(
     } else {
         Err(ErrorCode::UnknownTopicOrPartition.into())
     };
+
     let mut response = DescribeQuorumResponse::default().with_error_message(None);
     let partition = match quorum {
         Ok(quorum) => {
@@ -54,6 +56,7 @@ pub(crate) async fn describe(
             .with_error_code(call.code_of(&error))
             .with_error_message(Some(message(error.message))),
     };
+
     let topics = request.topics.into_iter().map(|topic| {
         let indexes = topic.partitions.iter().map(|asked| asked.partition_index);
         let partitions = indexes.map(|index| partition.clone().with_partition_index(index));
@@ -82,6 +85,7 @@ fn described(call: &Call<'_>, quorum: &Quorum) -> PartitionData {
         let replicas = replicas.filter(|replica| replica.is_voter == is_voter);
         replicas.map(state).collect()
     };
+
     PartitionData::default()
         .with_error_message(None)
         .with_leader_id(BrokerId(quorum.leader.0))

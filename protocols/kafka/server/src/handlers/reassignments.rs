@@ -49,6 +49,7 @@ async fn altered(
             .map(|topic| topic.partitions.len())
             .sum(),
     )?;
+
     let image = call.broker().newest_image().await?;
     let may_resize = request.allow_replication_factor_change;
     let mut checked = Vec::new();
@@ -59,10 +60,12 @@ async fn altered(
             checked.push(target.map(|target| targets.push(target)));
         }
     }
+
     let mut applied = call.broker().reassign(targets).await?.into_iter();
     let mut outcomes = checked
         .into_iter()
         .map(|checked| checked.and_then(|()| applied.next().unwrap_or(Ok(()))));
+
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(outcomes.by_ref());
         let partitions = partitions.map(|(partition, outcome)| {
@@ -104,6 +107,7 @@ fn target(
     let Some(replicas) = &partition.replicas else {
         return Ok((id, None));
     };
+
     let asked = replicas.len();
     let present = replication_factor_of(image, id);
     if !(1..=REPLICAS_MAX).contains(&asked) {
@@ -120,6 +124,7 @@ fn target(
             message,
         ));
     }
+
     let replicas = replicas.iter().map(|replica| BrokerId(replica.0));
     Ok((id, Some(replicas.collect())))
 }

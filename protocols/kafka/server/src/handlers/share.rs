@@ -28,6 +28,7 @@ pub(crate) async fn handle(
     body: Bytes,
 ) -> Result<Served, End> {
     let request = read(call, &body)?;
+
     let pool = &call.context.responses;
     let mut memory = pool.response();
     // The reads cannot wait for memory, so the fetch waits here. If memory is short after a wait for
@@ -36,6 +37,7 @@ pub(crate) async fn handle(
         let wanted = BATCH_BYTES.min(limits.bytes_max.unsigned_abs() as usize);
         pool.reserve(&mut memory, wanted, call.drain).await;
     }
+
     let mut reserve = |bytes| pool.try_reserve(&mut memory, bytes);
     let share_call = ShareCall {
         caller: call.caller,
@@ -47,6 +49,7 @@ pub(crate) async fn handle(
     let mut work = Box::pin(call.broker().shares().serve(share_call, &request));
     let result = call.throttle.timed(&call.context.env, work.as_mut()).await;
     drop(work);
+
     if let Ok(response) = &result {
         count(call, response);
     }
@@ -101,10 +104,12 @@ pub(crate) async fn respond(
             envelope.error = Some(code);
         }
     }
+
     let outcomes = envelope.response.partitions.values();
     let bytes = outcomes.map(ShareOutcome::bytes).sum();
     memory.settle(bytes);
     let lease = memory.if_used();
+
     // As in Kafka, this error is delayed, because the client would retry at once.
     if let (Some(ErrorCode::ShareSessionLimitReached), Some(limits)) =
         (envelope.error, request.fetch)
@@ -113,6 +118,7 @@ pub(crate) async fn respond(
         let sleep = call.context.env.sleep(wait);
         call.drain.run_until_cancelled(sleep).await;
     }
+
     // Only the first response of a session lists the partitions that have nothing to report.
     envelope.response.partitions.retain(|id, outcome| {
         let is_acknowledged = request
@@ -123,6 +129,7 @@ pub(crate) async fn respond(
             || request.epoch == ShareSession::OPEN
             || *outcome != ShareOutcome::default()
     });
+
     let mut hints = Hints::new(call.listener.clone());
     for (id, outcome) in &envelope.response.partitions {
         for code in outcome.error.into_iter().chain(outcome.acknowledge_error) {
@@ -132,6 +139,7 @@ pub(crate) async fn respond(
         }
     }
     envelope.nodes = hints.into_nodes();
+
     if request.limits().is_some() {
         call.throttle.charge(Rate::ConsumedBytes, bytes);
     }

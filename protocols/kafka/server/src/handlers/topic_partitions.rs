@@ -35,6 +35,7 @@ pub(crate) async fn describe(
         .iter()
         .map(|topic| topic.name.as_str())
         .collect();
+
     let cursor = request.cursor.as_ref();
     let (first, index) = cursor.map_or(("", 0), |at| (at.topic_name.as_str(), at.partition_index));
     let is_named = cursor.is_none() || named.is_empty() || named.contains(first);
@@ -43,6 +44,7 @@ pub(crate) async fn describe(
         let topics = topics.map(|name| failed(call, name, ErrorCode::InvalidRequest));
         return DescribeTopicPartitionsResponse::default().with_topics(topics.collect());
     };
+
     let limit = usize::try_from(request.response_partition_limit).unwrap_or(0);
     let limit = limit.clamp(1, PARTITIONS_MAX);
     if named.is_empty() {
@@ -51,6 +53,7 @@ pub(crate) async fn describe(
         let visible = names.filter(|name| call.allows(Operation::Describe, Resource::Topic(name)));
         return page(call, &image, visible, first, index, limit);
     }
+
     let mut allowed = Vec::new();
     let mut denied = Vec::new();
     for name in named.range(first..) {
@@ -59,6 +62,7 @@ pub(crate) async fn describe(
             Err(code) => denied.push(failed(call, name, code)),
         }
     }
+
     let mut response = page(call, &image, allowed.into_iter(), first, index, limit);
     response.topics.extend(denied);
     response
@@ -126,6 +130,7 @@ fn partition(
 ) -> Option<ResponsePartition> {
     let facts = partition_facts(call, image, topic, index)?;
     let open = topic.partitions.get(index)?.active()?;
+
     let eligible = image
         .current(&open.elr)
         .map(|member| BrokerId(member.broker.0));

@@ -46,6 +46,7 @@ pub(crate) async fn create(call: &Call<'_>, request: CreateTopicsRequest) -> Cre
     let mut topics: Vec<CreatableTopicResult> = twice
         .map(|name| created(call, name, Err(duplicate())))
         .collect();
+
     let mut names = Vec::new();
     let mut requests = Vec::new();
     for topic in unique {
@@ -57,6 +58,7 @@ pub(crate) async fn create(call: &Call<'_>, request: CreateTopicsRequest) -> Cre
             Err(code) => topics.push(created(call, topic.name, Err(code.into()))),
         }
     }
+
     let quota = Mutations::new(call, CREATE_STRICT_FROM);
     let results = call
         .broker()
@@ -141,6 +143,7 @@ pub(crate) async fn delete(call: &Call<'_>, request: DeleteTopicsRequest) -> Del
         let names = request.topic_names.into_iter();
         names.map(|name| (Some(name), Uuid::nil())).collect()
     };
+
     let (mut twice, mut unique) = split_repeated(asked, Clone::clone);
     twice.extend(take_named_both_ways(call, &mut unique));
     let mut checked = vec![Err(duplicate()); twice.len()];
@@ -149,11 +152,13 @@ pub(crate) async fn delete(call: &Call<'_>, request: DeleteTopicsRequest) -> Del
         (None, false) => Ok(TopicRef::Id(TopicId(*id))),
         _ => Err(invalid("specify exactly one of topic name and topic id")),
     }));
+
     let quota = Mutations::new(call, DELETE_STRICT_FROM);
     let results = call
         .broker()
         .delete_topics(call.caller, checked, &quota)
         .await;
+
     let mut responses = Vec::with_capacity(results.len());
     for ((name, id), result) in twice.into_iter().chain(unique).zip(results) {
         let response = DeletableTopicResult::default();
@@ -221,12 +226,14 @@ pub(crate) async fn create_partitions(
             Err(code) => results.push((topic.name, Err(code.into()))),
         }
     }
+
     let quota = Mutations::new(call, GROW_STRICT_FROM);
     let grown = call
         .broker()
         .create_partitions(call.caller, requests, request.validate_only, &quota)
         .await;
     results.extend(names.into_iter().zip(grown));
+
     let results = results.into_iter().map(|(name, result)| {
         let response = CreatePartitionsTopicResult::default().with_name(name);
         match result {

@@ -115,6 +115,7 @@ fn topic(reader: &mut Reader<'_>, body: &Bytes, version: i16) -> Result<TopicDat
             None,
         )
     };
+
     let mut partitions = Vec::new();
     for _ in 0..reader.count(compact)?.ok_or(DecodeError::Null)? {
         let index = reader.i32()?;
@@ -127,6 +128,7 @@ fn topic(reader: &mut Reader<'_>, body: &Bytes, version: i16) -> Result<TopicDat
         }
         partitions.push(PartitionData { index, records });
     }
+
     if compact {
         reader.skip_tags()?;
     }

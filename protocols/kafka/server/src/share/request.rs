@@ -25,6 +25,7 @@ pub(crate) fn decode_request(
             Ok(0)
         }
     };
+
     let mut request = ShareRequest {
         group: text(reader)?.into(),
         member: text(reader)?.into(),
@@ -45,6 +46,7 @@ pub(crate) fn decode_request(
         request.fetch = Some(limits);
     }
     request.is_renewal = flag(reader)? != 0;
+
     read_topics(reader, |reader, id| {
         let all = request.partitions.entry(id).or_default();
         for _ in 0..count(reader)? {
@@ -57,6 +59,7 @@ pub(crate) fn decode_request(
         }
         reader.skip_tags()
     })?;
+
     if key == ApiKey::ShareFetch {
         read_topics(reader, |_, id| {
             // One too many is enough for the request to be rejected.
@@ -84,6 +87,7 @@ pub(crate) fn encode_fetch(request: &ShareRequest) -> Bytes {
     out.put_i32(limits.records_max);
     out.put_u8(limits.is_exact.into());
     out.put_u8(request.is_renewal.into());
+
     let partitions = request.partitions.iter().map(|(id, all)| (*id, all));
     put_topics(&mut out, partitions, |out, _, all| {
         put_count(out, all.len());
@@ -96,6 +100,7 @@ pub(crate) fn encode_fetch(request: &ShareRequest) -> Bytes {
         }
         out.put_u8(0);
     });
+
     let forgotten = request.forgotten.iter().map(|id| (*id, ()));
     put_topics(&mut out, forgotten, |_, _, ()| {});
     out.put_u8(0);

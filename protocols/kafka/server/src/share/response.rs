@@ -58,6 +58,7 @@ pub(crate) fn decode_response(
     if let Some(code) = read_error(reader)? {
         return Ok(Err(code));
     }
+
     let lock_ms = reader.i32()?;
     let mut partitions = BTreeMap::new();
     read_topics(reader, |reader, id| {
@@ -68,6 +69,7 @@ pub(crate) fn decode_response(
         };
         let _leader = fixed::<8>(reader)?;
         reader.skip_tags()?;
+
         let length = count(reader)?;
         if length > 0 {
             outcome.batches.push(frame.slice(reader.range(length)?));
@@ -78,9 +80,11 @@ pub(crate) fn decode_response(
             outcome.acquired.push((first..last.next(), reader.i16()?));
             reader.skip_tags()?;
         }
+
         partitions.insert(id, outcome);
         reader.skip_tags()
     })?;
+
     Ok(Ok(ShareResponse {
         lock_ms,
         partitions,
@@ -95,6 +99,7 @@ impl Envelope {
         let is_fetch = key == ApiKey::ShareFetch;
         let partitions = &self.response.partitions;
         let mut out = BytesMut::with_capacity(64 + 80 * partitions.len());
+
         // The length is filled in at the end.
         out.put_i32(0);
         out.put_i32(correlation);
@@ -104,6 +109,7 @@ impl Envelope {
         if is_fetch || version >= RENEWALS_FROM {
             out.put_i32(self.response.lock_ms);
         }
+
         let mut inserts: Vec<(usize, &ShareOutcome)> = Vec::new();
         let all = partitions.iter().map(|(id, outcome)| (*id, outcome));
         put_topics(&mut out, all, |out, id, &outcome| {
@@ -115,6 +121,7 @@ impl Envelope {
             out.put_i32(leader.id);
             out.put_i32(leader.epoch);
             out.put_u8(0);
+
             if is_fetch {
                 put_count(out, outcome.bytes());
                 inserts.extend((!outcome.batches.is_empty()).then_some((out.len(), outcome)));
@@ -128,6 +135,7 @@ impl Envelope {
             }
             out.put_u8(0);
         });
+
         put_count(&mut out, self.nodes.len());
         for node in &self.nodes {
             out.put_i32(node.id);
@@ -136,6 +144,7 @@ impl Envelope {
             // The node has no rack and no tags.
             out.put_slice(&[0, 0]);
         }
+
         out.put_u8(0);
         interleave(out, &inserts)
     }

@@ -38,6 +38,7 @@ pub(super) async fn wait(
     if limits.wait.is_zero() || limits.bytes_min != 1 || limits.rack.is_some() {
         return None;
     }
+
     let count = checkout.count();
     let kept = call.kept.take(call.broker(), limits.isolation, count)?;
     let Some(marks) = look(&kept, checkout, check) else {
@@ -45,6 +46,7 @@ pub(super) async fn wait(
         return None;
     };
     charge_work(count / PARTITIONS_PER_CHARGE * CHARGE_BYTES).await;
+
     let env = &call.context.env;
     let metrics = &call.context.metrics;
     let began = env.now();
@@ -57,6 +59,7 @@ pub(super) async fn wait(
         () = env.sleep(limits.wait) => false,
     };
     drop(parked);
+
     if is_woken {
         metrics.fetch_wakeups.inc();
         limits.wait = limits.wait.saturating_sub(env.now().saturating_sub(began));
@@ -67,6 +70,7 @@ pub(super) async fn wait(
         }
         return None;
     }
+
     call.kept.put_back(kept);
     let has_aborted_list = limits.isolation == Isolation::ReadCommitted;
     let mut responses = Vec::with_capacity(count);
@@ -91,15 +95,18 @@ fn look(kept: &Sources, checkout: &Checkout, check: &mut ReadCheck<'_>) -> Optio
     if kept.count() != checkout.count() {
         return None;
     }
+
     for source in sources.clone() {
         source.partition.prefetch_ends();
     }
+
     let mut marks = Vec::with_capacity(kept.count());
     for ((_, wanted), source) in checkout.wanted().zip(sources) {
         if !source.is_for(wanted) || source.subscription.is_none() {
             return None;
         }
         check.topic(&wanted.topic).ok()?;
+
         let from = Offset(wanted.offset);
         let last_epoch = LeaderEpoch(wanted.last_epoch);
         let ends = source.partition.ends_if_caught_up(from, last_epoch)?;

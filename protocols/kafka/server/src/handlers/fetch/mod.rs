@@ -49,6 +49,7 @@ pub(crate) async fn handle(
     if !call.has_fetched && call.throttle.is_exceeded(Rate::ConsumedBytes) {
         return (FetchResponse::default(), None);
     }
+
     let by_id = call.version >= TOPIC_IDS_FROM;
     let session = SessionRequest {
         id: request.session_id,
@@ -64,6 +65,7 @@ pub(crate) async fn handle(
         request: call.reject_replica(replica_id.0),
         last: None,
     };
+
     let (wanted, forgotten) = named(request, by_id);
     let mut checkout = match call.context.sessions.open(session, wanted, &forgotten) {
         Ok(checkout) => checkout,
@@ -75,6 +77,7 @@ pub(crate) async fn handle(
             return (response, None);
         }
     };
+
     let (mut partitions, lease) = match idle::wait(call, &mut limits, &checkout, &mut check).await {
         Some(partitions) => (partitions, None),
         None => {
@@ -85,11 +88,13 @@ pub(crate) async fn handle(
             poll.into_responses()
         }
     };
+
     // The check is needed even without a change of ACLs, because a new route can bring denied
     // records into the overflow topic.
     if call.authorizer().is_some() {
         check.again(&mut partitions);
     }
+
     let (session_id, partitions) = checkout.finish(partitions);
     (response(call, session_id, partitions), lease)
 }
@@ -125,6 +130,7 @@ fn named(request: FetchRequest, by_id: bool) -> (Vec<Wanted>, Vec<(TopicKey, i32
             TopicKey::Name(Arc::from(name.as_str()))
         }
     };
+
     let mut wanted = Vec::new();
     for topic in request.topics {
         let topic_key = key(&topic.topic, topic.topic_id);
@@ -137,6 +143,7 @@ fn named(request: FetchRequest, by_id: bool) -> (Vec<Wanted>, Vec<(TopicKey, i32
             last_epoch: partition.last_fetched_epoch,
         }));
     }
+
     let mut forgotten = Vec::new();
     for topic in request.forgotten_topics_data {
         let topic_key = key(&topic.topic, topic.topic_id);
@@ -162,12 +169,14 @@ fn response(
     let runs = partitions.chunk_by(|one, next| one.1 == next.1);
     let mut run_lengths = Vec::from_iter(runs.map(<[_]>::len)).into_iter();
     let mut hints = Hints::new(call.listener.clone());
+
     for (_, key, mut partition) in partitions {
         if call.version >= HINTS_FROM {
             let topic = key.topic_ref();
             partition.current_leader =
                 hints.leader(call.broker(), &topic, partition.index, partition.error);
         }
+
         bytes += partition.bytes();
         let records = count_records(&partition.records);
         if records > 0 {
@@ -177,6 +186,7 @@ fn response(
                 broker.count_sent(topic.id, records, partition.bytes() as u64);
             }
         }
+
         match topics.last_mut().filter(|_| last.as_ref() == Some(&key)) {
             Some(topic) => topic.partitions.push(partition),
             None => {
@@ -195,6 +205,7 @@ fn response(
             }
         }
     }
+
     metrics.fetched_bytes.inc_by(bytes as u64);
     call.throttle.charge(Rate::ConsumedBytes, bytes);
     FetchResponse {

@@ -101,6 +101,7 @@ impl<'a> Poll<'a> {
             reading
         });
         let readings = readings.collect();
+
         Self {
             call,
             limits,
@@ -118,6 +119,7 @@ impl<'a> Poll<'a> {
         if self.limits.wait.is_zero() || self.is_enough() {
             return;
         }
+
         let notify = self.kept.as_ref().map(Sources::notify).unwrap_or_default();
         let mut look = self.subscribe(&notify);
         let subscriptions = take(&mut self.subscriptions);
@@ -127,6 +129,7 @@ impl<'a> Poll<'a> {
                 break;
             }
             look = true;
+
             // A parked fetch must not withhold the node's record memory from fetches that can be
             // answered.
             if self.memory.bytes() > 0 || self.grant != Grant::All {
@@ -135,6 +138,7 @@ impl<'a> Poll<'a> {
             }
             self.memory.release();
             self.settle_memory();
+
             let metrics = &self.call.context.metrics;
             let _parked = metrics.park();
             tokio::select! {
@@ -151,6 +155,7 @@ impl<'a> Poll<'a> {
                 }
             }
         }
+
         self.subscriptions = subscriptions;
     }
 
@@ -196,12 +201,14 @@ impl<'a> Poll<'a> {
             .iter()
             .map(|entry| entry.as_ref().map(reset))
             .collect();
+
         if self.is_worth_reading() {
             self.read_all().await;
             if self.is_enough() {
                 return true;
             }
         }
+
         self.kept = None;
         let places = subscriptions.iter().zip(before).zip(self.shares());
         for ((subscription, before), share) in places {
@@ -263,6 +270,7 @@ impl<'a> Poll<'a> {
                 return false;
             }
         }
+
         // The wake-up was not for new data, so a partition was truncated, failed or is gone. All
         // partitions are looked up again.
         self.kept = None;
@@ -287,15 +295,18 @@ impl<'a> Poll<'a> {
         if self.readings.is_empty() || self.limits.bytes_min == 0 || readings().any(failed) {
             return true;
         }
+
         // The client has waited for the object store, and the next fetch finds the download further
         // along.
         if readings().any(|reading| reading.remote == RemoteRead::Late) {
             return true;
         }
+
         // The client has waited for memory, and the next fetch queues again.
         if self.grant == Grant::Nothing {
             return true;
         }
+
         // A read that was limited for lack of memory does not show that a partition's limit is
         // reached.
         let count = if self.grant == Grant::Part {
@@ -343,12 +354,14 @@ impl<'a> Poll<'a> {
             if reading.is_caught_up {
                 continue;
             }
+
             let wanted = reading.partition_bytes_max();
             let fits = wanted.saturating_add(reserved) <= remaining;
             if concurrent.len() == CONCURRENT_READS_MAX || (!fits && !concurrent.is_empty()) {
                 let taken: usize = join_all(take(&mut concurrent)).await.into_iter().sum();
                 (remaining, reserved) = (remaining.saturating_sub(taken), 0);
             }
+
             let bytes_max = wanted.min(remaining);
             if !first && bytes_max > 0 && reading.has_backlog() {
                 reserved += bytes_max;
@@ -358,11 +371,13 @@ impl<'a> Poll<'a> {
                 });
                 continue;
             }
+
             reading.read(call, bytes_max, first, aborted_list).await;
             let bytes = reading.room(keeps_room);
             first &= bytes == 0 && !(keeps_room && reading.is_wanted());
             remaining = remaining.saturating_sub(bytes);
         }
+
         join_all(concurrent).await;
     }
 
@@ -382,12 +397,14 @@ impl<'a> Poll<'a> {
                 // The remaining partitions go first in the next fetch.
                 break;
             }
+
             room = room.saturating_sub(bytes_max.max(REMOTE_READ_BYTES_MIN));
             let source = source.clone();
             let from = Offset(reading.wanted.offset);
             let read = async move { source.read_remote(from, bytes_max).await };
             asked.push_back(env.start("remote read", read));
         }
+
         let mut is_in_vain = false;
         for reading in self
             .readings
@@ -397,6 +414,7 @@ impl<'a> Poll<'a> {
             let Some(answer) = asked.pop_front() else {
                 break;
             };
+
             let read = answer.await;
             // The task is dropped only when the node stops.
             let read = read.unwrap_or(Err(FetchError::from(ErrorCode::NotLeaderOrFollower)));
@@ -415,6 +433,7 @@ impl<'a> Poll<'a> {
             wanted = wanted.saturating_add(backlog.min(reading.partition_bytes_max()));
             first_batch = first_batch.max(backlog.min(BATCH_BYTES));
         }
+
         let wanted = wanted.min(self.limits.bytes_max);
         let needed = wanted.max(first_batch);
         let pool = &self.call.context.responses;
@@ -428,6 +447,7 @@ impl<'a> Poll<'a> {
         } else {
             Grant::All
         };
+
         match self.grant {
             Grant::All => self.limits.bytes_max,
             Grant::Part | Grant::Nothing => granted,
@@ -458,6 +478,7 @@ impl<'a> Poll<'a> {
                 subscription,
             })
         });
+
         match self.kept {
             Some(taken) => self.call.kept.put(taken, sources),
             None => sources.for_each(drop),

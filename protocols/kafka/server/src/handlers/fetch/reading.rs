@@ -201,6 +201,7 @@ impl Reading {
             source.and_then(|source| source.ends_if_caught_up(from, LeaderEpoch(last_epoch)));
         self.is_caught_up = ends.is_some();
         let Some(ends) = ends else { return };
+
         (self.seen, self.readable_end, self.next) = (ends.committed_end, from, from);
         self.response = PartitionResponse {
             last_stable_offset: ends.stable_end.0,
@@ -230,16 +231,19 @@ impl Reading {
                 return;
             }
         };
+
         self.seen = source.high_watermark();
         self.readable_end = source.readable_end();
         if let RemoteRead::Read | RemoteRead::Late | RemoteRead::Failed = self.remote {
             return;
         }
+
         self.remote = RemoteRead::No;
         let mut response = PartitionResponse::failed(self.wanted.index, 0);
         let from = Offset(self.wanted.offset);
         self.next = from;
         let mut aborted = Vec::new();
+
         let preferred = self.rack.as_deref();
         let preferred = preferred.and_then(|rack| source.preferred_replica(rack, from));
         response.preferred_replica = preferred.map(|broker| broker.0);
@@ -260,6 +264,7 @@ impl Reading {
                 }
             }
         }
+
         // The last stable offset is read first, so that it is never above the high watermark.
         response.last_stable_offset = source.last_stable_offset().0;
         response.high_watermark = source.high_watermark().0;

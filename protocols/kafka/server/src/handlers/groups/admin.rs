@@ -50,6 +50,7 @@ pub(crate) async fn describe(
         if let Err(code) = call.authorize(Resource::Group(&group)) {
             return response.with_error_code(call.code_for(&group, code));
         }
+
         let described = call.broker().groups().describe(call.caller, &group);
         let unknown = described.error.is_ok() && !described.exists;
         let code = if unknown && call.version >= NOT_FOUND_FROM {
@@ -63,6 +64,7 @@ pub(crate) async fn describe(
         if with_operations && code.is_ok() {
             response.authorized_operations = call.authorized_operations(Resource::Group(&group));
         }
+
         let members = described.members.into_iter().map(|member| {
             let instance_id = member
                 .instance_id

@@ -57,6 +57,7 @@ pub(crate) async fn commit(call: &Call<'_>, request: OffsetCommitRequest) -> Off
         instance_id: request.group_instance_id.as_ref().map(owned),
         topics: topics.collect(),
     };
+
     let groups = call.broker().groups();
     let answers = match check_version(call, &request) {
         Ok(()) => groups.commit(call.caller, commit).await,
@@ -66,6 +67,7 @@ pub(crate) async fn commit(call: &Call<'_>, request: OffsetCommitRequest) -> Off
             .map(|topic| rejected(topic, code))
             .collect(),
     };
+
     let topics = answers.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|(index, code)| {
             let code = match code {
@@ -124,6 +126,7 @@ pub(crate) async fn fetch_offsets(
         }
         return OffsetFetchResponse::default().with_groups(groups);
     }
+
     let asked = asked(request.topics);
     let group = &request.group_id;
     let require_stable = request.require_stable;
@@ -131,6 +134,7 @@ pub(crate) async fn fetch_offsets(
         .broker()
         .fetch_shown_offsets(call.caller, group, None, asked.clone(), require_stable)
         .await;
+
     match result {
         Ok(topics) => {
             let topics = topics.into_iter().map(|topic| old_topic(call, topic));
@@ -207,6 +211,7 @@ async fn fetch_group(
         Some(id) => Some((id.as_str(), group.member_epoch)),
         None => (group.member_epoch >= 0).then_some(("", group.member_epoch)),
     };
+
     let result = call
         .broker()
         .fetch_shown_offsets(call.caller, &group.group_id, member, asked, require_stable)
@@ -248,6 +253,7 @@ pub(crate) async fn delete_offsets(
             .map(|partition| PartitionIndex(partition.partition_index))
             .collect(),
     });
+
     let groups = call.broker().groups();
     let deleted = groups.delete_offsets(call.caller, &request.group_id, topics.collect());
     match deleted.await {

@@ -47,6 +47,7 @@ pub(crate) async fn heartbeat(
                 .with_error_message(Some(message(error.message)));
         }
     };
+
     let assignment = answer.assignment.map(|partitions| {
         let topics = partitions.chunk_by(|one, other| one.topic == other.topic);
         let topics = topics.map(|partitions| {
@@ -142,6 +143,7 @@ async fn resolve(call: &Call<'_>, regex: String) -> Result<ResolvedRegex, GroupE
         GroupError::new(ErrorCode::InvalidRegularExpression, message)
     })?;
     let pattern = Arc::new(pattern);
+
     let image = call.broker().image();
     let names: Vec<&String> = image.topics.keys().collect();
     let mut topics = Vec::new();
@@ -154,6 +156,7 @@ async fn resolve(call: &Call<'_>, regex: String) -> Result<ResolvedRegex, GroupE
         };
         topics.extend(in_turn(call, matching).await?);
     }
+
     topics.retain(|name| {
         !is_protected_topic(name) && call.allows(Operation::Describe, Resource::Topic(name))
     });

@@ -62,6 +62,7 @@ pub(crate) async fn join(call: &Call<'_>, request: JoinGroupRequest) -> JoinGrou
         reason: request.reason.as_ref().map(owned),
         supports_skip_assignment: call.version >= SKIP_ASSIGNMENT_FROM,
     };
+
     let answer = tokio::select! {
         biased;
         answer = call.broker().groups().join(call.caller, request) => answer,
@@ -116,6 +117,7 @@ pub(crate) async fn sync(call: &Call<'_>, request: SyncGroupRequest) -> SyncGrou
         let code = call.code_for(&group, ErrorCode::InconsistentGroupProtocol);
         return SyncGroupResponse::default().with_error_code(code);
     }
+
     let request = SyncRequest {
         group: owned(&request.group_id),
         generation: request.generation_id,
@@ -129,6 +131,7 @@ pub(crate) async fn sync(call: &Call<'_>, request: SyncGroupRequest) -> SyncGrou
             .map(|part| (owned(&part.member_id), part.assignment))
             .collect(),
     };
+
     let answer = tokio::select! {
         biased;
         answer = call.broker().groups().sync(call.caller, request) => answer,
@@ -139,6 +142,7 @@ pub(crate) async fn sync(call: &Call<'_>, request: SyncGroupRequest) -> SyncGrou
             assignment: Bytes::new(),
         },
     };
+
     SyncGroupResponse::default()
         .with_error_code(call.code_for(&group, answer.error))
         .with_protocol_type(answer.protocol_type.map(text))

@@ -129,6 +129,7 @@ async fn put_topics(
             partitions: asked.partitions.clone(),
         });
     }
+
     let all: Vec<_> = offsets.keys().filter(|_| group.topics.is_none()).collect();
     for ids in all.chunk_by(|one, other| one.topic == other.topic) {
         topics.extend(image.topic_by_id(ids[0].topic).map(|topic| Topic {
@@ -138,6 +139,7 @@ async fn put_topics(
             partitions: ids.iter().map(|id| id.index.0).collect(),
         }));
     }
+
     let stored = |topic: Option<TopicId>, index: i32| {
         let topic = topic?;
         let index = PartitionIndex(index);
@@ -152,6 +154,7 @@ async fn put_topics(
         lagging.extend(found.map(|offset| (offset.partition, offset)));
     }
     let lags = lags(call, lagging.into_values().collect()).await;
+
     put_count(out, topics.len());
     for topic in topics {
         put_text(out, topic.name);

@@ -36,6 +36,7 @@ pub(crate) async fn heartbeat(
         client_id: call.caller.client_id.to_string(),
         client_host: format!("/{}", call.caller.address.ip()),
     };
+
     let groups = call.broker().groups();
     let response = m::ShareGroupHeartbeatResponse::default();
     let answer = match groups.share_heartbeat(call.caller, heartbeat).await {
@@ -46,6 +47,7 @@ pub(crate) async fn heartbeat(
                 .with_error_message(Some(message(error.message)));
         }
     };
+
     let assignment = answer.assignment.map(|partitions| {
         let topics = partitions.chunk_by(|one, other| one.topic == other.topic);
         let topics = topics.map(|partitions| {
@@ -138,6 +140,7 @@ pub(crate) async fn alter_offsets(
     });
     let id = &request.group_id;
     let topics = topics.collect();
+
     let groups = call.broker().groups();
     let response = m::AlterShareGroupOffsetsResponse::default();
     let answers = match groups.alter_share_offsets(call.caller, id, topics).await {
@@ -148,6 +151,7 @@ pub(crate) async fn alter_offsets(
                 .with_error_message(Some(message(error.message)));
         }
     };
+
     let topics = answers.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|(index, code)| {
             altered::AlterShareGroupOffsetsResponsePartition::default()
@@ -180,6 +184,7 @@ pub(crate) async fn delete_offsets(
         .iter()
         .map(|topic| owned(&topic.topic_name))
         .collect();
+
     let groups = call.broker().groups();
     let response = m::DeleteShareGroupOffsetsResponse::default();
     let results = match groups.delete_share_offsets(call.caller, id, &names).await {
@@ -190,6 +195,7 @@ pub(crate) async fn delete_offsets(
                 .with_error_message(Some(message(error.message)));
         }
     };
+
     let topics = names.iter().zip(results).map(|(name, result)| {
         let topic = deleted::DeleteShareGroupOffsetsResponseTopic::default()
             .with_topic_name(TopicName(text(name)));

@@ -122,10 +122,12 @@ pub(crate) async fn delete(call: &Call<'_>, request: DeleteAclsRequest) -> Delet
         let checked = security.clone().and_then(|_| filter(asked));
         errors.push(checked.map(|filter| valid.push(filter)).err());
     }
+
     let deleted = match security {
         Ok(on) if !valid.is_empty() => on.authorizer().delete_acls(call.caller, &valid).await,
         _ => Ok(Vec::new()),
     };
+
     let mut matches = deleted.iter().flatten();
     let results = errors.iter().map(|error| {
         let error = error.as_ref().or(deleted.as_ref().err());

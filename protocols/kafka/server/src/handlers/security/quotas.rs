@@ -131,11 +131,13 @@ pub(crate) async fn alter(
         let checked = authorized.clone().and_then(|()| changes(entry, &twice));
         errors.push(checked.map(|changes| valid.extend(changes)).err());
     }
+
     let failure = if request.validate_only || valid.is_empty() {
         None
     } else {
         call.broker().quotas().alter(call.caller, valid).await.err()
     };
+
     let entries = request.entries.into_iter().zip(errors);
     let entries = entries.map(|(entry, error)| {
         let parts = entry.entity.into_iter().map(|part| {
@@ -160,6 +162,7 @@ fn changes(
     if twice.contains(&entity) {
         return Err(invalid(format!("duplicate entity in request: {entity}")));
     }
+
     let mut changes: Vec<QuotaChange> = Vec::new();
     for op in &entry.ops {
         let key = QuotaKey::from_name(&op.key).ok_or_else(|| {
@@ -169,6 +172,7 @@ fn changes(
         if changes.iter().any(|change| change.key == key) {
             return Err(invalid(format!("duplicate quota {}", key.name())));
         }
+
         let change = QuotaChange {
             entity: entity.clone(),
             key,
@@ -184,6 +188,7 @@ fn entity(parts: &[asked::EntityData]) -> Result<QuotaEntity, TopicError> {
     if parts.is_empty() {
         return Err(invalid("an entity needs a user, a client-id or an ip"));
     }
+
     let mut entity = QuotaEntity::default();
     for part in parts {
         let slot = match part.entity_type.as_str() {

@@ -122,6 +122,7 @@ pub(crate) async fn alter(
         });
         users.entry(asked.name).or_default().push(change);
     }
+
     let security = authorized(call);
     let mut results = Vec::with_capacity(users.len());
     let mut in_flight = VecDeque::new();
@@ -131,6 +132,7 @@ pub(crate) async fn alter(
         {
             results.push(altered(call, oldest, change).await);
         }
+
         let users = security.clone().map(|on| on.users().clone());
         let caller = call.caller.clone();
         let user = owned(&name);
@@ -141,6 +143,7 @@ pub(crate) async fn alter(
         };
         in_flight.push_back((name, call.context.env.start("alter credentials", change)));
     }
+
     for (name, change) in in_flight {
         results.push(altered(call, name, change).await);
     }

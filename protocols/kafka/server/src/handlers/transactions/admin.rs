@@ -79,6 +79,7 @@ pub(crate) async fn list(
         Ok(found) => found.into_iter(),
         Err(code) => return response.with_error_code(call.code(code)),
     };
+
     let states = found.map(|transaction| {
         listed::TransactionState::default()
             .with_transactional_id(TransactionalId(text(&*transaction.id)))
@@ -200,6 +201,7 @@ async fn abort(
             transactions.partition(&topic.name, PartitionIndex(*index))
         }));
     }
+
     let ids: Vec<PartitionId> = found.iter().flatten().copied().collect();
     let producer = producer(marker.producer_id, marker.producer_epoch);
     let written = transactions.abort_hanging(call.caller, producer, marker.coordinator_epoch, &ids);
@@ -207,6 +209,7 @@ async fn abort(
     let mut codes = found
         .into_iter()
         .filter_map(|found| found.err().or_else(|| written.next()));
+
     let topics = marker.topics.iter().map(|topic| {
         let partitions = topic.partition_indexes.iter().zip(codes.by_ref());
         let partitions = partitions.map(|(index, code)| {

@@ -160,6 +160,7 @@ async fn add_for_client(
             transactions.data_partition(&topic.name, PartitionIndex(*index))
         }));
     }
+
     let ids = authorized.and_then(|()| found.iter().copied().collect());
     let added = match ids {
         Ok(ids) => {
@@ -169,6 +170,7 @@ async fn add_for_client(
         }
         Err(_) => Err(ErrorCode::OperationNotAttempted),
     };
+
     let results = found.into_iter().map(|found| found.and(added));
     by_topic(call, id, &request.v3_and_below_topics, results)
 }
@@ -281,6 +283,7 @@ pub(crate) async fn commit_offsets(
         instance_id: request.group_instance_id.as_ref().map(owned),
         topics: request.topics.iter().map(commit_topic).collect(),
     };
+
     let committed = (call.broker()).commit_offsets_in(call.caller, transaction, commit);
     let topics = committed.await.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|(index, code)| {
