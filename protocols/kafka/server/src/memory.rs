@@ -74,8 +74,8 @@ impl MemoryPool {
     /// Divides the node's share for requests. The pool has at most `bytes_max`.
     pub(crate) fn new(env: &Env, bytes_max: usize) -> Self {
         let share = env.memory().share(MemoryKind::Request);
-        let reserve_bytes = share.bytes_max().min(bytes_max) / RESERVE_DIVISOR;
-        let reserve_bytes = reserve_bytes.max(SMALL_BYTES_MAX);
+        let reserve_bytes =
+            (share.bytes_max().min(bytes_max) / RESERVE_DIVISOR).max(SMALL_BYTES_MAX);
         let pool_bytes = share.bytes_max().saturating_sub(reserve_bytes);
         Self {
             share,

@@ -328,8 +328,10 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
     /// Reports a failed login to the client. Raw tokens cannot carry an error. A busy node only
     /// closes the connection, because clients retry after a close but give up after an error code.
     async fn fail(&mut self, token: &Token, end: End) -> End {
-        let is_busy = matches!(end, End::Login(LoginError::Busy | LoginError::Unavailable));
-        let Some(request) = token.request.filter(|_| !is_busy) else {
+        if matches!(end, End::Login(LoginError::Busy | LoginError::Unavailable)) {
+            return end;
+        }
+        let Some(request) = token.request else {
             return end;
         };
 

@@ -308,12 +308,12 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         let wait = context
             .broker
             .quotas()
-            .accept(self.client.caller.address.ip());
-        let wait = wait.ok_or(End::ConnectionRate)?;
+            .accept(self.client.caller.address.ip())
+            .ok_or(End::ConnectionRate)?;
         self.mute(wait).await;
 
-        let limit = Duration::from_millis(context.config.security.login_timeout_ms);
-        let limit = limit.saturating_sub(pending.elapsed + wait);
+        let limit = Duration::from_millis(context.config.security.login_timeout_ms)
+            .saturating_sub(pending.elapsed + wait);
         self.log_in(pending, limit).await
     }
 
@@ -525,8 +525,8 @@ impl Request {
         }
 
         let key = api.key as i16;
-        let chain = handlers::api_versions::fallback(api, self.correlation);
-        let chain = chain.ok_or(DecodeError::Unsupported { key, version })?;
+        let chain = handlers::api_versions::fallback(api, self.correlation)
+            .ok_or(DecodeError::Unsupported { key, version })?;
         let code = ErrorCode::UnsupportedVersion;
         context.metrics.error(self.index, code);
         Ok(Some(Served::ready(Outcome::Send(chain))))

@@ -74,8 +74,9 @@ impl Session {
     ) -> i64 {
         let left_ms = |at_ms: i64| at_ms.saturating_sub(context.env.host_wall_ms()).max(1);
         let token_ms = login.expires_at_ms.map(left_ms);
-        let configured_ms = i64::try_from(context.config.security.reauth_ms_max).ok();
-        let configured_ms = configured_ms.filter(|ms| *ms > 0);
+        let configured_ms = i64::try_from(context.config.security.reauth_ms_max)
+            .ok()
+            .filter(|ms| *ms > 0);
         let lifetime_ms = token_ms.into_iter().chain(configured_ms).min();
 
         let now = context.env.now();

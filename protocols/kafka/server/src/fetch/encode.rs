@@ -220,9 +220,11 @@ impl<'a> Writer<'a> {
     }
 
     fn partition_tags(&mut self, partition: &PartitionResponse) {
-        let leader = partition
-            .current_leader
-            .filter(|_| self.version >= LEADERS_FROM);
+        let leader = if self.version >= LEADERS_FROM {
+            partition.current_leader
+        } else {
+            None
+        };
         let count = u32::from(partition.diverging.is_some()) + u32::from(leader.is_some());
         put_varint(&mut self.fields, count);
 

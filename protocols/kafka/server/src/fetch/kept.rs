@@ -74,13 +74,14 @@ impl KeptLookups {
             opened: broker.opened_partitions_count(),
             isolation,
         };
-        let kept = kept.filter(|kept| kept.stamp == stamp);
-        let mut kept = kept.unwrap_or_else(|| Sources {
-            stamp,
-            notify: Arc::default(),
-            sources: VecDeque::new(),
-            steps_left: 0,
-        });
+        let mut kept = kept
+            .filter(|kept| kept.stamp == stamp)
+            .unwrap_or_else(|| Sources {
+                stamp,
+                notify: Arc::default(),
+                sources: VecDeque::new(),
+                steps_left: 0,
+            });
         kept.steps_left = kept.sources.len() * SEARCHES_MAX;
 
         // An earlier wake-up is discarded, because the first read sees all changes so far.

@@ -403,7 +403,9 @@ impl Cache {
             .min_by_key(|(_, slot)| slot.used)
             .map(|(id, slot)| (*id, slot.used));
         self.evictable_at = oldest.map_or(now, |(_, used)| used) + EVICTABLE_AFTER;
-        if let Some((id, _)) = oldest.filter(|_| now >= self.evictable_at) {
+        if let Some((id, _)) = oldest
+            && now >= self.evictable_at
+        {
             self.remove(id);
         }
     }
@@ -414,9 +416,11 @@ impl Cache {
 impl Checkout {
     /// The partitions to read, in order, each with its position in the session.
     pub(crate) fn wanted(&self) -> impl Iterator<Item = (u64, &Wanted)> {
-        let entries = self.session.entries.iter();
-        let entries = entries.map(|(place, entry)| (*place, &entry.wanted));
-        entries.chain((0..).zip(&self.listed))
+        self.session
+            .entries
+            .iter()
+            .map(|(place, entry)| (*place, &entry.wanted))
+            .chain((0..).zip(&self.listed))
     }
 
     /// The number of partitions to read.

@@ -49,8 +49,10 @@ pub(super) async fn confirm(
     level: FeatureLevel,
     mut channel: &Channel,
 ) -> bool {
-    let id = caller.user_id.filter(|_| level < FeatureLevel::V3);
-    let Some((users, id)) = users_for(context, caller).zip(id) else {
+    if level >= FeatureLevel::V3 {
+        return true;
+    }
+    let Some((users, id)) = users_for(context, caller).zip(caller.user_id) else {
         return true;
     };
 

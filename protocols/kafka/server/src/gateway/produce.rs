@@ -119,8 +119,10 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<RelayedProduce, End> {
     let mut parts = Vec::with_capacity(routed.len());
     for (mut part, channel, _) in routed {
         request.topic_data = part.topics;
-        let body = whole.clone();
-        let body = body.map_or_else(|| encode_body(call.version, &request), Ok)?;
+        let body = match &whole {
+            Some(body) => body.clone(),
+            None => encode_body(call.version, &request)?,
+        };
         part.topics = std::mem::take(&mut request.topic_data);
         parts.push((part, send(job, channel, body).await?));
     }
@@ -173,10 +175,14 @@ async fn split(call: &Call<'_>, topics: Vec<TopicProduceData>) -> BTreeMap<Optio
             let leader =
                 placement.and_then(|place| *leaders.entry(place.partition).or_insert(place.leader));
             let part = parts.entry(leader).or_default();
-            part.batches.push(placement.map(|placement| Batch {
-                partition: placement.partition,
-                header:
-                    (data.records.as_ref()).and_then(|records| BatchHeader::parse(records).ok()),
+            part.batches.push(placement.map(|placement| {
+                Batch {
+                    partition: placement.partition,
+                    header: data
+                        .records
+                        .as_ref()
+                        .and_then(|records| BatchHeader::parse(records).ok()),
+                }
             }));
             match part.topics.last_mut() {
                 Some(last) if last.name == topic.name && last.topic_id == topic.topic_id => {

@@ -117,8 +117,9 @@ async fn relay(
         }
         sessions.entry(key.clone()).or_default().client = ShareSession::default();
     }
-    let session = sessions.get_mut(&key);
-    let session = session.ok_or(ErrorCode::ShareSessionNotFound)?;
+    let session = sessions
+        .get_mut(&key)
+        .ok_or(ErrorCode::ShareSessionNotFound)?;
     session.client.advance(request)?;
 
     let named = request.partitions.keys();
@@ -181,7 +182,9 @@ async fn ask(
                         epoch: old
                             .as_ref()
                             .map_or(ShareSession::OPEN, |session| session.epoch),
-                        partitions: (old.iter().flat_map(|session| session.partitions.clone()))
+                        partitions: old
+                            .iter()
+                            .flat_map(|session| session.partitions.clone())
                             .collect(),
                         probe: None,
                     };
@@ -261,8 +264,9 @@ impl Relay<'_> {
         let topic = TopicRef::Id(id.topic);
         self.job.call.rights().topic(op::Read, topic)?;
         broker.find_topic(&topic)?;
-        let placement = broker.placement(&topic, id.index);
-        let placement = placement.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+        let placement = broker
+            .placement(&topic, id.index)
+            .ok_or(ErrorCode::UnknownTopicOrPartition)?;
         placement.leader.ok_or(ErrorCode::NotLeaderOrFollower)
     }
 
@@ -282,8 +286,11 @@ impl Relay<'_> {
             .partitions
             .iter()
             .filter(|entry| is_first && !entry.1.is_empty());
-        let wanted = self.wanted.iter().filter(|_| request.limits().is_some());
-        let mut all: Vec<_> = wanted.map(|id| (*id, Vec::new())).collect();
+        let mut all: Vec<_> = if request.limits().is_some() {
+            self.wanted.iter().map(|id| (*id, Vec::new())).collect()
+        } else {
+            Vec::new()
+        };
         all.extend(acknowledged.map(|(id, all)| (*id, all.clone())));
 
         for (id, acknowledgements) in all {
@@ -325,7 +332,7 @@ impl Relay<'_> {
 
     fn drop_failed(&mut self) {
         let outcomes = &self.response.partitions;
-        (self.wanted).retain(|id| {
+        self.wanted.retain(|id| {
             outcomes
                 .get(id)
                 .is_none_or(|outcome| outcome.error.is_none())
@@ -482,7 +489,8 @@ impl Leader {
         }
         let all = self.partitions.union(&named).copied();
         part.forgotten = all.filter(|id| !kept.contains(id)).collect();
-        (part.partitions).retain(|id, all| !all.is_empty() || !self.partitions.contains(id));
+        part.partitions
+            .retain(|id, all| !all.is_empty() || !self.partitions.contains(id));
         self.partitions = kept;
 
         if part.epoch != ShareSession::CLOSE {

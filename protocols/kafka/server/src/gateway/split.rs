@@ -311,7 +311,9 @@ impl Relayed for m::AddPartitionsToTxnRequest {
         if merged.error_code == 0 {
             merged.error_code = part.error_code;
         }
-        (merged.results_by_transaction).extend(part.results_by_transaction);
+        merged
+            .results_by_transaction
+            .extend(part.results_by_transaction);
     }
 
     set_throttle!();

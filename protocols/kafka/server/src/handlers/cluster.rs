@@ -131,16 +131,19 @@ pub(crate) async fn describe(
 
     let cluster = call.cluster();
     let with_fenced = call.version >= FENCED_FROM && request.include_fenced_brokers;
-    let advertised = cluster.brokers.into_iter();
-    let advertised = advertised.filter(|broker| with_fenced || !broker.fenced);
-    let brokers = advertised.map(|broker| {
-        DescribeClusterBroker::default()
-            .with_broker_id(BrokerId(broker.id.0))
-            .with_host(text(broker.host))
-            .with_port(i32::from(broker.port))
-            .with_rack(broker.rack.map(text))
-            .with_is_fenced(broker.fenced)
-    });
+    let brokers = cluster
+        .brokers
+        .into_iter()
+        .filter(|broker| with_fenced || !broker.fenced)
+        .map(|broker| {
+            DescribeClusterBroker::default()
+                .with_broker_id(BrokerId(broker.id.0))
+                .with_host(text(broker.host))
+                .with_port(i32::from(broker.port))
+                .with_rack(broker.rack.map(text))
+                .with_is_fenced(broker.fenced)
+        });
+
     let mut response = DescribeClusterResponse::default()
         .with_cluster_id(text(cluster.cluster_id))
         .with_controller_id(BrokerId(cluster.controller.0))

@@ -88,7 +88,8 @@ fn config(
     with_documentation: bool,
 ) -> DescribeConfigsResourceResult {
     let sensitive = entry.sensitive;
-    let shown = |value: Option<String>| value.filter(|_| !sensitive).map(text);
+    let shown = |value: Option<String>| if sensitive { None } else { value.map(text) };
+
     let mut result = DescribeConfigsResourceResult::default()
         .with_name(text(entry.name))
         .with_value(shown(entry.value))
@@ -194,8 +195,10 @@ async fn replace(
     validate_only: bool,
 ) -> Result<(), TopicError> {
     let resource = resource(call, asked.resource_type, &asked.resource_name)?;
-    let configs = asked.configs.iter();
-    let configs = configs.map(|config| (owned(&config.name), config.value.as_ref().map(owned)));
+    let configs = asked
+        .configs
+        .iter()
+        .map(|config| (owned(&config.name), config.value.as_ref().map(owned)));
     call.broker()
         .replace_configs(call.caller, &resource, configs.collect(), validate_only)
         .await
@@ -219,8 +222,9 @@ pub(crate) async fn list_resources(
         return response.with_error_code(call.code(ErrorCode::UnsupportedVersion));
     }
 
-    let kinds = LISTED_TYPES.into_iter();
-    let kinds = kinds.filter(|kind| asked.is_empty() || asked.contains(kind));
+    let kinds = LISTED_TYPES
+        .into_iter()
+        .filter(|kind| asked.is_empty() || asked.contains(kind));
     let resources = kinds.flat_map(|kind| {
         resource_names(call, kind).into_iter().map(move |name| {
             list_config_resources_response::ConfigResource::default()

@@ -45,8 +45,10 @@ pub(crate) async fn elect(call: &Call<'_>, request: ElectLeadersRequest) -> Elec
             let topics = request.topic_partitions.iter().flatten();
             let failed = partition_result(call, 0, Some(&error));
             let results = topics.map(|topic| {
-                let indexes = topic.partitions.iter();
-                let results = indexes.map(|index| failed.clone().with_partition_id(*index));
+                let results = topic
+                    .partitions
+                    .iter()
+                    .map(|index| failed.clone().with_partition_id(*index));
                 topic_result(topic, results.collect())
             });
             response.replica_election_results = results.collect();
@@ -71,8 +73,10 @@ async fn elected(
 
     let image = call.broker().newest_image().await?;
     let is_all = request.topic_partitions.is_none();
-    let asked = request.topic_partitions.clone();
-    let asked = asked.unwrap_or_else(|| all_partitions(&image));
+    let asked = request
+        .topic_partitions
+        .clone()
+        .unwrap_or_else(|| all_partitions(&image));
     let id_of = |topic: &TopicPartitions, index: i32| {
         let id = PartitionId {
             topic: *image.topics.get(topic.topic.as_str())?,
@@ -121,13 +125,16 @@ async fn give_up(call: &Call<'_>, timeout_ms: i32) {
 }
 
 fn all_partitions(image: &Image) -> Vec<TopicPartitions> {
-    let topics = image.topics.keys().filter_map(|name| image.topic(name));
-    let topics = topics.map(|topic| {
-        TopicPartitions::default()
-            .with_topic(TopicName(text(topic.name.as_str())))
-            .with_partitions((0..).take(topic.partitions.len()).collect())
-    });
-    topics.collect()
+    image
+        .topics
+        .keys()
+        .filter_map(|name| image.topic(name))
+        .map(|topic| {
+            TopicPartitions::default()
+                .with_topic(TopicName(text(topic.name.as_str())))
+                .with_partitions((0..).take(topic.partitions.len()).collect())
+        })
+        .collect()
 }
 
 fn topic_result(topic: &TopicPartitions, results: Vec<PartitionResult>) -> ReplicaElectionResult {

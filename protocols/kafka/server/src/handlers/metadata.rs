@@ -185,10 +185,11 @@ fn look_up(call: &Call<'_>, asked: Asked, may_create: bool) -> Lookup {
 /// Rejects a whole request that names topics by id before version 12. Versions 10 and 11 have the
 /// field but do not support it.
 fn too_early_by_id(call: &Call<'_>, request: &MetadataRequest) -> Option<MetadataResponse> {
-    let topics = request
-        .topics
-        .as_ref()
-        .filter(|_| call.version < BY_ID_FROM)?;
+    if call.version >= BY_ID_FROM {
+        return None;
+    }
+
+    let topics = request.topics.as_ref()?;
     if topics
         .iter()
         .all(|topic| topic.name.is_some() && topic.topic_id.is_nil())
@@ -262,8 +263,11 @@ pub(super) fn partition_facts(
         broker.is_some_and(|broker| broker.listeners.contains_key(&**call.listener))
     };
     let leader = leader_of(image, partition).ok_or(ErrorCode::LeaderNotAvailable);
-    let in_sync = partition.active().into_iter();
-    let in_sync = in_sync.flat_map(|segment| image.current(&segment.isr));
+    let in_sync = partition
+        .active()
+        .into_iter()
+        .flat_map(|segment| image.current(&segment.isr));
+
     Some(PartitionFacts {
         leader: leader.and_then(|id| {
             if has_listener(&id) {

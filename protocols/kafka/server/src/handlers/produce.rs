@@ -215,8 +215,10 @@ async fn verify(
     producer: Producer,
     acks: Result<Acks, ErrorCode>,
 ) -> Result<Option<Verified>, ErrorCode> {
-    let id = request.transactional_id.as_ref();
-    let id = id.ok_or(ErrorCode::TransactionalIdAuthorizationFailed)?;
+    let id = request
+        .transactional_id
+        .as_ref()
+        .ok_or(ErrorCode::TransactionalIdAuthorizationFailed)?;
     call.authorize(Resource::TransactionalId(id))?;
     if acks.is_err() {
         return Ok(None);
@@ -225,8 +227,10 @@ async fn verify(
     let mut targets = Vec::new();
     for topic in &request.topics {
         if !is_unknown_id(topic) && call.allows(Operation::Write, Resource::Topic(&topic.name)) {
-            let partitions = topic.partitions.iter();
-            let partitions = partitions.filter(|data| producer_of(data).is_some());
+            let partitions = topic
+                .partitions
+                .iter()
+                .filter(|data| producer_of(data).is_some());
             let name = topic_ref(topic);
             targets.extend(partitions.map(|data| (name, PartitionIndex(data.index))));
         }
@@ -263,13 +267,13 @@ async fn append(
             let broker = call.broker();
             let index = PartitionIndex(index);
             // An idempotent producer needs no fence, because sequence numbers keep the order.
-            match call.origin.filter(|_| !header.has_producer()) {
-                Some(origin) => {
+            match call.origin {
+                Some(origin) if !header.has_producer() => {
                     let relayed =
                         broker.produce_relayed(origin, call.caller, topic, index, batch, acks);
                     Box::pin(relayed).await
                 }
-                None => {
+                _ => {
                     broker
                         .produce_with_permit(verified, topic, index, batch, acks)
                         .await
@@ -461,9 +465,9 @@ impl PendingProduce {
                 .with_log_append_time_ms(produced.log_append_time.0)
                 .with_log_start_offset(produced.log_start.0),
             Err(error) => {
-                let partition = match topic.id.filter(|_| is_unknown_id(topic)) {
-                    Some(id) => format!("{id}-{index}"),
-                    None => format!("{}-{index}", topic.name),
+                let partition = match topic.id {
+                    Some(id) if is_unknown_id(topic) => format!("{id}-{index}"),
+                    _ => format!("{}-{index}", topic.name),
                 };
                 self.report(partition, &error);
 

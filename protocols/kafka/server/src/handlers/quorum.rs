@@ -71,8 +71,11 @@ fn described(call: &Call<'_>, quorum: &Quorum) -> PartitionData {
     let image = call.broker().image();
     let offset = |end: u64| i64::try_from(end).unwrap_or(i64::MAX);
     let state = |replica: &QuorumReplica| {
-        let broker = image.brokers.get(&replica.id);
-        let broker = broker.filter(|_| call.version >= NODES_FROM);
+        let broker = if call.version >= NODES_FROM {
+            image.brokers.get(&replica.id)
+        } else {
+            None
+        };
         ReplicaState::default()
             .with_replica_id(BrokerId(replica.id.0))
             .with_replica_directory_id(broker.map(|node| node.directory_id).unwrap_or_default())
@@ -81,9 +84,12 @@ fn described(call: &Call<'_>, quorum: &Quorum) -> PartitionData {
             .with_last_caught_up_timestamp(replica.caught_up_ms.unwrap_or(-1))
     };
     let states = |is_voter: bool| {
-        let replicas = quorum.replicas.iter();
-        let replicas = replicas.filter(|replica| replica.is_voter == is_voter);
-        replicas.map(state).collect()
+        quorum
+            .replicas
+            .iter()
+            .filter(|replica| replica.is_voter == is_voter)
+            .map(state)
+            .collect()
     };
 
     PartitionData::default()

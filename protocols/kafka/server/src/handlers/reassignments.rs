@@ -67,14 +67,18 @@ async fn altered(
         .map(|checked| checked.and_then(|()| applied.next().unwrap_or(Ok(()))));
 
     let topics = request.topics.iter().map(|topic| {
-        let partitions = topic.partitions.iter().zip(outcomes.by_ref());
-        let partitions = partitions.map(|(partition, outcome)| {
-            let (code, message) = error_fields(call, outcome.as_ref().err());
-            ReassignablePartitionResponse::default()
-                .with_partition_index(partition.partition_index)
-                .with_error_code(code)
-                .with_error_message(message)
-        });
+        let partitions =
+            topic
+                .partitions
+                .iter()
+                .zip(outcomes.by_ref())
+                .map(|(partition, outcome)| {
+                    let (code, message) = error_fields(call, outcome.as_ref().err());
+                    ReassignablePartitionResponse::default()
+                        .with_partition_index(partition.partition_index)
+                        .with_error_code(code)
+                        .with_error_message(message)
+                });
         ReassignableTopicResponse::default()
             .with_name(topic.name.clone())
             .with_partitions(partitions.collect())
@@ -100,10 +104,12 @@ fn target(
     may_resize: bool,
 ) -> Result<(PartitionId, Option<Vec<BrokerId>>), TopicError> {
     let index = PartitionIndex(partition.partition_index);
-    let id = image.topics.get(topic);
-    let id = id.map(|&topic| PartitionId { topic, index });
-    let id = id.filter(|id| image.partition(*id).is_some());
-    let id = id.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    let id = image
+        .topics
+        .get(topic)
+        .map(|&topic| PartitionId { topic, index })
+        .filter(|id| image.partition(*id).is_some())
+        .ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let Some(replicas) = &partition.replicas else {
         return Ok((id, None));
     };

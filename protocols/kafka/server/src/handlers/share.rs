@@ -62,8 +62,10 @@ pub(crate) fn read(call: &Call<'_>, body: &Bytes) -> Result<ShareRequest, End> {
     if !request.is_renewal
         && let Some(limits) = &mut request.fetch
     {
-        let quota = call.throttle.limit(Rate::ConsumedBytes);
-        let quota = quota.map_or(i32::MAX, |bytes| (bytes as i32).max(1));
+        let quota = call
+            .throttle
+            .limit(Rate::ConsumedBytes)
+            .map_or(i32::MAX, |bytes| (bytes as i32).max(1));
         let configured = call.context.config.kafka.fetch_bytes_max;
         limits.bytes_max = limits.bytes_max.min(configured).min(quota);
         limits.wait_ms = limits.wait_ms.min(i32::from(call.may_park) * WAIT_MS_MAX);

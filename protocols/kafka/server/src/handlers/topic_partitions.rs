@@ -39,18 +39,25 @@ pub(crate) async fn describe(
     let cursor = request.cursor.as_ref();
     let (first, index) = cursor.map_or(("", 0), |at| (at.topic_name.as_str(), at.partition_index));
     let is_named = cursor.is_none() || named.is_empty() || named.contains(first);
-    let Some(index) = usize::try_from(index).ok().filter(|_| is_named) else {
-        let topics = named.iter();
-        let topics = topics.map(|name| failed(call, name, ErrorCode::InvalidRequest));
-        return DescribeTopicPartitionsResponse::default().with_topics(topics.collect());
+    let index = match usize::try_from(index) {
+        Ok(index) if is_named => index,
+        _ => {
+            let topics = named
+                .iter()
+                .map(|name| failed(call, name, ErrorCode::InvalidRequest));
+            return DescribeTopicPartitionsResponse::default().with_topics(topics.collect());
+        }
     };
 
-    let limit = usize::try_from(request.response_partition_limit).unwrap_or(0);
-    let limit = limit.clamp(1, PARTITIONS_MAX);
+    let limit = usize::try_from(request.response_partition_limit)
+        .unwrap_or(0)
+        .clamp(1, PARTITIONS_MAX);
     if named.is_empty() {
-        let names = image.topics.range(first.to_owned()..);
-        let names = names.map(|(name, _)| name.as_str());
-        let visible = names.filter(|name| call.allows(Operation::Describe, Resource::Topic(name)));
+        let visible = image
+            .topics
+            .range(first.to_owned()..)
+            .map(|(name, _)| name.as_str())
+            .filter(|name| call.allows(Operation::Describe, Resource::Topic(name)));
         return page(call, &image, visible, first, index, limit);
     }
 
@@ -131,21 +138,28 @@ fn partition(
     let facts = partition_facts(call, image, topic, index)?;
     let open = topic.partitions.get(index)?.active()?;
 
-    let eligible = image
-        .current(&open.elr)
-        .map(|member| BrokerId(member.broker.0));
-    let lost = open.lost.iter().map(|member| BrokerId(member.broker.0));
-    let names_brokers = call.view().is_none();
-    let eligible = eligible.filter(|_| names_brokers);
-    let lost = lost.filter(|_| names_brokers);
+    let mut eligible = Vec::new();
+    let mut lost = Vec::new();
+    if call.view().is_none() {
+        eligible = image
+            .current(&open.elr)
+            .map(|member| BrokerId(member.broker.0))
+            .collect();
+        lost = open
+            .lost
+            .iter()
+            .map(|member| BrokerId(member.broker.0))
+            .collect();
+    }
+
     let partition = ResponsePartition::default()
         .with_partition_index(i32::try_from(index).ok()?)
         .with_leader_id(BrokerId(facts.leader.map_or(-1, |leader| leader.0)))
         .with_leader_epoch(facts.epoch.0)
         .with_replica_nodes(ids(&facts.replicas))
         .with_isr_nodes(ids(&facts.in_sync))
-        .with_eligible_leader_replicas(Some(eligible.collect()))
-        .with_last_known_elr(Some(lost.collect()))
+        .with_eligible_leader_replicas(Some(eligible))
+        .with_last_known_elr(Some(lost))
         .with_offline_replicas(ids(&facts.offline));
     Some(partition)
 }

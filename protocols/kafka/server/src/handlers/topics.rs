@@ -42,8 +42,8 @@ type Named = (Option<TopicName>, Uuid);
 /// Creates topics. The rejection of one topic does not affect the others.
 pub(crate) async fn create(call: &Call<'_>, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let (twice, unique) = split_repeated(request.topics, |topic| topic.name.clone());
-    let twice = twice.into_iter();
     let mut topics: Vec<CreatableTopicResult> = twice
+        .into_iter()
         .map(|name| created(call, name, Err(duplicate())))
         .collect();
 
@@ -140,8 +140,11 @@ pub(crate) async fn delete(call: &Call<'_>, request: DeleteTopicsRequest) -> Del
             .map(|topic| (topic.name, topic.topic_id))
             .collect()
     } else {
-        let names = request.topic_names.into_iter();
-        names.map(|name| (Some(name), Uuid::nil())).collect()
+        request
+            .topic_names
+            .into_iter()
+            .map(|name| (Some(name), Uuid::nil()))
+            .collect()
     };
 
     let (mut twice, mut unique) = split_repeated(asked, Clone::clone);
@@ -213,8 +216,11 @@ pub(crate) async fn create_partitions(
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
     let (twice, unique) = split_repeated(request.topics, |topic| topic.name.clone());
-    let twice = twice.into_iter().map(|name| (name, Err(duplicate())));
-    let mut results: Vec<_> = twice.collect();
+    let mut results: Vec<_> = twice
+        .into_iter()
+        .map(|name| (name, Err(duplicate())))
+        .collect();
+
     let mut names = Vec::new();
     let mut requests = Vec::new();
     for topic in unique {

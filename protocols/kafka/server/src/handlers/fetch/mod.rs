@@ -103,11 +103,17 @@ fn limits(call: &Call<'_>, request: &FetchRequest) -> Limits {
     let configured = call.context.config.kafka.fetch_bytes_max;
     // A response has at most one second of the quota. The first batch is returned whatever its
     // size.
-    let quota = call.throttle.limit(Rate::ConsumedBytes);
-    let quota = quota.map_or(i32::MAX, |bytes| (bytes as i32).max(1));
+    let quota = call
+        .throttle
+        .limit(Rate::ConsumedBytes)
+        .map_or(i32::MAX, |bytes| (bytes as i32).max(1));
     let bytes_max = request.max_bytes.min(configured).min(quota);
-    let wait_ms = u64::try_from(request.max_wait_ms).ok();
-    let wait_ms = wait_ms.filter(|_| call.may_park).unwrap_or(0);
+    let wait_ms = if call.may_park {
+        u64::try_from(request.max_wait_ms).unwrap_or(0)
+    } else {
+        0
+    };
+
     Limits {
         bytes_min: usize::try_from(request.min_bytes.min(bytes_max)).unwrap_or(0),
         bytes_max: usize::try_from(bytes_max).unwrap_or(0),
@@ -187,9 +193,9 @@ fn response(
             }
         }
 
-        match topics.last_mut().filter(|_| last.as_ref() == Some(&key)) {
-            Some(topic) => topic.partitions.push(partition),
-            None => {
+        match topics.last_mut() {
+            Some(topic) if last.as_ref() == Some(&key) => topic.partitions.push(partition),
+            _ => {
                 let (name, id) = match &key {
                     TopicKey::Name(name) => (text(&**name), Uuid::nil()),
                     TopicKey::Id(id) => (text(""), *id),

@@ -80,15 +80,21 @@ impl<'a> Poll<'a> {
         check: &mut ReadCheck<'_>,
     ) -> Self {
         let count = checkout.count();
-        let kept = call.kept.take(call.broker(), limits.isolation, count);
+        let mut kept = call.kept.take(call.broker(), limits.isolation, count);
         // Which replica serves a rack depends on the offset.
-        let mut kept = kept.filter(|_| limits.rack.is_none());
+        if limits.rack.is_some() {
+            kept = None;
+        }
+
         let mut subscriptions = Vec::with_capacity(count);
         let readings = checkout.wanted().map(|(place, wanted)| {
             let permit = check.topic(&wanted.topic);
             let mut reading = Reading::new(place, wanted, permit, limits.rack.clone());
-            let sources = kept.as_mut().filter(|_| reading.is_permitted());
-            match sources.and_then(|sources| sources.find(wanted)) {
+            let found = match &mut kept {
+                Some(sources) if reading.is_permitted() => sources.find(wanted),
+                _ => None,
+            };
+            match found {
                 Some(found) => {
                     reading.source = Ok(found.partition);
                     subscriptions.push(found.subscription);
@@ -472,8 +478,12 @@ impl<'a> Poll<'a> {
             let is_served = reading.response.error == 0;
             let topic = reading.wanted.topic.clone();
             responses.push((reading.place, topic, reading.response));
+            if !is_served {
+                return None;
+            }
+
             Some(Source {
-                partition: reading.source.ok().filter(|_| is_served)?,
+                partition: reading.source.ok()?,
                 wanted: reading.wanted,
                 subscription,
             })

@@ -196,9 +196,10 @@ impl Reading {
         let from = Offset(self.wanted.offset);
         let last_epoch = self.wanted.last_epoch;
         let is_plain = self.remote == RemoteRead::No && self.rack.is_none();
-        let source = self.source.as_ref().ok().filter(|_| is_plain);
-        let ends =
-            source.and_then(|source| source.ends_if_caught_up(from, LeaderEpoch(last_epoch)));
+        let ends = match &self.source {
+            Ok(source) if is_plain => source.ends_if_caught_up(from, LeaderEpoch(last_epoch)),
+            _ => None,
+        };
         self.is_caught_up = ends.is_some();
         let Some(ends) = ends else { return };
 
@@ -244,8 +245,10 @@ impl Reading {
         self.next = from;
         let mut aborted = Vec::new();
 
-        let preferred = self.rack.as_deref();
-        let preferred = preferred.and_then(|rack| source.preferred_replica(rack, from));
+        let preferred = self
+            .rack
+            .as_deref()
+            .and_then(|rack| source.preferred_replica(rack, from));
         response.preferred_replica = preferred.map(|broker| broker.0);
         if preferred.is_none() && (bytes_max > 0 || first) {
             let last_epoch = LeaderEpoch(self.wanted.last_epoch);

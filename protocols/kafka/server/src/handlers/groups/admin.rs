@@ -66,9 +66,11 @@ pub(crate) async fn describe(
         }
 
         let members = described.members.into_iter().map(|member| {
-            let instance_id = member
-                .instance_id
-                .filter(|_| call.version >= INSTANCE_IDS_FROM);
+            let instance_id = if call.version >= INSTANCE_IDS_FROM {
+                member.instance_id
+            } else {
+                None
+            };
             DescribedGroupMember::default()
                 .with_member_id(text(member.member_id))
                 .with_group_instance_id(instance_id.map(text))

@@ -49,12 +49,13 @@ pub(crate) async fn heartbeat(
     };
 
     let assignment = answer.assignment.map(|partitions| {
-        let topics = partitions.chunk_by(|one, other| one.topic == other.topic);
-        let topics = topics.map(|partitions| {
-            answered::TopicPartitions::default()
-                .with_topic_id(partitions[0].topic.0)
-                .with_partitions(partitions.iter().map(|id| id.index.0).collect())
-        });
+        let topics = partitions
+            .chunk_by(|one, other| one.topic == other.topic)
+            .map(|partitions| {
+                answered::TopicPartitions::default()
+                    .with_topic_id(partitions[0].topic.0)
+                    .with_partitions(partitions.iter().map(|id| id.index.0).collect())
+            });
         answered::Assignment::default().with_topic_partitions(topics.collect())
     });
     response

@@ -121,23 +121,25 @@ async fn put_topics(
         let denial = call.authorize(Resource::Topic(name)).err();
         topics.push(Topic {
             name,
-            id: image
-                .topic(name)
-                .map(|topic| topic.id)
-                .filter(|_| denial.is_none()),
+            id: match denial {
+                None => image.topic(name).map(|topic| topic.id),
+                Some(_) => None,
+            },
             error: denial.unwrap_or(ErrorCode::None),
             partitions: asked.partitions.clone(),
         });
     }
 
-    let all: Vec<_> = offsets.keys().filter(|_| group.topics.is_none()).collect();
-    for ids in all.chunk_by(|one, other| one.topic == other.topic) {
-        topics.extend(image.topic_by_id(ids[0].topic).map(|topic| Topic {
-            name: &topic.name,
-            id: Some(topic.id),
-            error: ErrorCode::None,
-            partitions: ids.iter().map(|id| id.index.0).collect(),
-        }));
+    if group.topics.is_none() {
+        let all: Vec<_> = offsets.keys().collect();
+        for ids in all.chunk_by(|one, other| one.topic == other.topic) {
+            topics.extend(image.topic_by_id(ids[0].topic).map(|topic| Topic {
+                name: &topic.name,
+                id: Some(topic.id),
+                error: ErrorCode::None,
+                partitions: ids.iter().map(|id| id.index.0).collect(),
+            }));
+        }
     }
 
     let stored = |topic: Option<TopicId>, index: i32| {
@@ -146,12 +148,14 @@ async fn put_topics(
         *offsets.get(&PartitionId { topic, index })?
     };
     let mut lagging = BTreeMap::new();
-    for topic in topics.iter().filter(|_| call.version >= LAG_FROM) {
-        let found = topic
-            .partitions
-            .iter()
-            .filter_map(|index| stored(topic.id, *index));
-        lagging.extend(found.map(|offset| (offset.partition, offset)));
+    if call.version >= LAG_FROM {
+        for topic in &topics {
+            let found = topic
+                .partitions
+                .iter()
+                .filter_map(|index| stored(topic.id, *index));
+            lagging.extend(found.map(|offset| (offset.partition, offset)));
+        }
     }
     let lags = lags(call, lagging.into_values().collect()).await;
 

@@ -138,19 +138,22 @@ pub(crate) async fn alter(
         call.broker().quotas().alter(call.caller, valid).await.err()
     };
 
-    let entries = request.entries.into_iter().zip(errors);
-    let entries = entries.map(|(entry, error)| {
-        let parts = entry.entity.into_iter().map(|part| {
-            altered::EntityData::default()
-                .with_entity_type(part.entity_type)
-                .with_entity_name(part.entity_name)
+    let entries = request
+        .entries
+        .into_iter()
+        .zip(errors)
+        .map(|(entry, error)| {
+            let parts = entry.entity.into_iter().map(|part| {
+                altered::EntityData::default()
+                    .with_entity_type(part.entity_type)
+                    .with_entity_name(part.entity_name)
+            });
+            let (code, message) = error_fields(call, error.as_ref().or(failure.as_ref()));
+            altered::EntryData::default()
+                .with_error_code(code)
+                .with_error_message(message)
+                .with_entity(parts.collect())
         });
-        let (code, message) = error_fields(call, error.as_ref().or(failure.as_ref()));
-        altered::EntryData::default()
-            .with_error_code(code)
-            .with_error_message(message)
-            .with_entity(parts.collect())
-    });
     AlterClientQuotasResponse::default().with_entries(entries.collect())
 }
 
@@ -197,8 +200,11 @@ fn entity(parts: &[asked::EntityData]) -> Result<QuotaEntity, TopicError> {
             IP => &mut entity.ip,
             kind => return Err(unknown_type(kind)),
         };
-        let name = part.entity_name.as_ref().map(owned);
-        let name = name.map_or(EntityName::Default, EntityName::Named);
+        let name = part
+            .entity_name
+            .as_ref()
+            .map(owned)
+            .map_or(EntityName::Default, EntityName::Named);
         if slot.replace(name).is_some() {
             return Err(repeated_type(&part.entity_type));
         }

@@ -70,9 +70,13 @@ pub(crate) async fn list(
         producers: producers.map(|id| record::ProducerId(id.0)).collect(),
         older_than_ms: (request.duration_filter >= 0).then_some(request.duration_filter),
     };
-    let states = filter.states.iter();
-    let unknown = states.filter(|state| !TRANSACTION_STATES.contains(&state.as_str()));
-    let unknown = unknown.map(text).collect();
+    let unknown = filter
+        .states
+        .iter()
+        .filter(|state| !TRANSACTION_STATES.contains(&state.as_str()))
+        .map(text)
+        .collect();
+
     let response = ListTransactionsResponse::default();
     let pattern = request.transactional_id_pattern.as_ref().map(owned);
     let found = match matching(call, &filter, pattern).await {
@@ -204,19 +208,24 @@ async fn abort(
 
     let ids: Vec<PartitionId> = found.iter().flatten().copied().collect();
     let producer = producer(marker.producer_id, marker.producer_epoch);
-    let written = transactions.abort_hanging(call.caller, producer, marker.coordinator_epoch, &ids);
-    let mut written = written.await.into_iter();
+    let mut written = transactions
+        .abort_hanging(call.caller, producer, marker.coordinator_epoch, &ids)
+        .await
+        .into_iter();
     let mut codes = found
         .into_iter()
         .filter_map(|found| found.err().or_else(|| written.next()));
 
     let topics = marker.topics.iter().map(|topic| {
-        let partitions = topic.partition_indexes.iter().zip(codes.by_ref());
-        let partitions = partitions.map(|(index, code)| {
-            WritableTxnMarkerPartitionResult::default()
-                .with_partition_index(*index)
-                .with_error_code(call.code_for(&topic.name, code))
-        });
+        let partitions = topic
+            .partition_indexes
+            .iter()
+            .zip(codes.by_ref())
+            .map(|(index, code)| {
+                WritableTxnMarkerPartitionResult::default()
+                    .with_partition_index(*index)
+                    .with_error_code(call.code_for(&topic.name, code))
+            });
         WritableTxnMarkerTopicResult::default()
             .with_name(topic.name.clone())
             .with_partitions(partitions.collect())

@@ -210,12 +210,15 @@ fn by_topic(
     mut results: impl Iterator<Item = Result<(), ErrorCode>>,
 ) -> Vec<AddPartitionsToTxnTopicResult> {
     let topics = topics.iter().map(|topic| {
-        let partitions = topic.partitions.iter().zip(results.by_ref());
-        let partitions = partitions.map(|(index, result)| {
-            AddPartitionsToTxnPartitionResult::default()
-                .with_partition_index(*index)
-                .with_partition_error_code(code(call, id, &result))
-        });
+        let partitions = topic
+            .partitions
+            .iter()
+            .zip(results.by_ref())
+            .map(|(index, result)| {
+                AddPartitionsToTxnPartitionResult::default()
+                    .with_partition_index(*index)
+                    .with_partition_error_code(code(call, id, &result))
+            });
         AddPartitionsToTxnTopicResult::default()
             .with_name(topic.name.clone())
             .with_results_by_partition(partitions.collect())
@@ -284,7 +287,9 @@ pub(crate) async fn commit_offsets(
         topics: request.topics.iter().map(commit_topic).collect(),
     };
 
-    let committed = (call.broker()).commit_offsets_in(call.caller, transaction, commit);
+    let committed = call
+        .broker()
+        .commit_offsets_in(call.caller, transaction, commit);
     let topics = committed.await.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|(index, code)| {
             TxnOffsetCommitResponsePartition::default()
