@@ -116,6 +116,7 @@ async fn probe(
             link.note_lost_session();
         }
     };
+
     let remote = Remote::new(node, name, spec);
     let probe: BoxFuture<'_, _> = match Kind::of(spec) {
         Kind::Mqtt => Box::pin(mqtt::probe(&remote, known, on_new_session)),
@@ -126,6 +127,7 @@ async fn probe(
         Ok(Err(failure)) => failure.reason,
         Err(_) => format!("{} did not answer within {PROBE_WAIT:?}", spec.url),
     };
+
     let node_id = node.node_id().0;
     Err(Error::Invalid(format!(
         "{reason} (tried from node {node_id}; --no-check skips this test)"
@@ -178,10 +180,12 @@ impl Links {
                 Some("a message was rejected; you may not describe its topic".to_owned());
             status.blocked_record = (status.blocked_record.as_ref()).map(|_| "(hidden)".to_owned());
         }
+
         let rights = self.0.node.rights(caller);
         if let Some(error) = &mut status.last_error {
             rights.redact_text(error);
         }
+
         let broker = &self.0.broker;
         let is_mqtt = Kind::of(&link.options) == Kind::Mqtt;
         status.set_aside_topics.retain(|held| {
@@ -281,10 +285,12 @@ impl Links {
                     "--from and the kind of a link cannot change; remove it and add it again";
                 return Err(Error::Invalid(fixed.to_owned()));
             }
+
             let mut known = spec::prefixed(&old.spec.remote_prefix, &old.spec.inbound);
             known.retain(|_| spec.url == old.spec.url && spec.client_id == old.spec.client_id);
             let selection = self.check(name, &spec, known, check).await?;
             let remote_starts = self.remote_starts(name, &spec, Some(&*old), check).await?;
+
             let followed = Selection::new(&self.0.broker, name, &old.spec).partitions(&image);
             let mut starts: BTreeMap<_, _> = old.starts.iter().copied().collect();
             starts.retain(|id, _| image.partition(*id).is_some());
@@ -293,6 +299,7 @@ impl Links {
                     starts.insert(id, self.start_of(id, None).await?);
                 }
             }
+
             let link = Arc::new(Link {
                 revision: old.revision + 1,
                 spec,
@@ -302,6 +309,7 @@ impl Links {
             });
             self.commit(caller, "alter-link", name, Some(&old), Some(link.clone()))
                 .await?;
+
             let changed = remote_starts::note_of_change(&link.spec, &old.spec);
             let prefix = spec::note_of_prefix(&link.spec);
             let notes = [remote_starts::note(&link, Some(&*old)), changed, prefix];
@@ -398,6 +406,7 @@ impl Links {
         if self.0.broker.security().is_some() && spec.local_user.is_none() {
             return Err(Error::Invalid(NEEDS_USER.to_owned()));
         }
+
         let image = self.0.broker.image();
         if image.feature_level < spec.feature_level() {
             let level = spec.feature_level().0;
@@ -405,8 +414,10 @@ impl Links {
                 "an option of this link needs feature level {level}: upgrade every node first"
             )));
         }
+
         let others = image.links.iter().map(|(name, link)| (&**name, &link.spec));
         loops::check_loops(name, spec, others).map_err(Error::Invalid)?;
+
         let selection = Selection::new(&self.0.broker, name, spec);
         if tries {
             selection
@@ -438,6 +449,7 @@ impl Links {
     /// A note on the time that an outage may last before retention deletes unsent records.
     fn retention_note(&self, selection: &Selection, spec: &LinkSpec) -> Option<String> {
         spec.out.first()?;
+
         let node = &self.0.node;
         let image = self.0.broker.image();
         let mqtt = &node.config().mqtt;
@@ -447,12 +459,14 @@ impl Links {
             7_200_000..172_800_000 => format!("{} hours", ms / 3_600_000),
             _ => format!("{} days", ms / 86_400_000),
         };
+
         let mut note = format!(
             "the link skips what retention deletes during an outage: topics that MQTT creates keep \
              messages for {}, within {}% of the disk",
             span(mqtt.created_topic_retention_ms),
             mqtt.created_topics_disk_percent
         );
+
         let topics = selection.partitions(&image).into_iter();
         let kept = topics.map(|(_, topic, _)| (node.topic_config(topic).retention_ms, topic));
         let limited = kept.filter(|(ms, topic)| {
@@ -523,6 +537,7 @@ impl Links {
                 asked.entry(*node).or_default().push(key);
             }
         }
+
         let requests = asked
             .into_iter()
             .map(|(node, all)| (node, Request::Status(all)));
@@ -533,6 +548,7 @@ impl Links {
                 known.extend(all);
             }
         }
+
         let all = links.into_iter().zip(nodes).map(|((name, link), node)| {
             let status = known.remove(&name).unwrap_or_else(|| Status {
                 state: if link.paused {

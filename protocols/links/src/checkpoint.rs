@@ -255,6 +255,7 @@ impl Checkpoint {
     pub(crate) fn encode(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT);
         writer.u64(self.link_id);
+
         writer.varint(self.sent.offsets.len() as u64);
         for (id, offset) in &self.sent.offsets {
             writer.partition(*id).offset(*offset);
@@ -264,6 +265,7 @@ impl Checkpoint {
             RetainedSent::Through(topic) => writer.u8(1).text(topic),
             RetainedSent::All => writer.u8(2),
         };
+
         writer.varint(self.received.positions.len() as u64);
         for ((topic, index), at) in &self.received.positions {
             writer.text(topic).u32(index.cast_unsigned());
@@ -271,11 +273,13 @@ impl Checkpoint {
             writer.raw(&at.topic_id.to_be_bytes());
             writer.u32(at.source.url).u32(at.source.cluster);
         }
+
         writer.u32(self.received.session);
         writer.varint(self.received.subscribed.len() as u64);
         for (filter, qos) in &self.received.subscribed {
             writer.text(filter).u8(*qos);
         }
+
         writer.varint(self.backlogs.len() as u64);
         for (place, (id, backlog)) in self.backlogs.iter().enumerate() {
             let name = if place < NAMES_MAX {
@@ -286,6 +290,7 @@ impl Checkpoint {
             writer.raw(id.0.as_bytes()).text(name);
             writer.varint(backlog.unsent).u8(backlog.is_read.into());
         }
+
         if let Some(copies) = &self.copies {
             copies.write(&mut writer);
             writer.optional(self.producer.as_ref(), |writer, producer| {
@@ -299,12 +304,14 @@ impl Checkpoint {
         let mut reader = Reader::versioned(bytes, FORMAT)?;
         let link_id = reader.u64()?;
         let offsets = reader.list(|r| Some((r.partition()?, r.offset()?)))?;
+
         let retained = match reader.u8()? {
             0 => RetainedSent::Nothing,
             1 => RetainedSent::Through(reader.text()?.into()),
             2 => RetainedSent::All,
             _ => return None,
         };
+
         let positions = reader.list(|r| {
             let key = (r.text()?.to_owned(), r.u32()?.cast_signed());
             let at = RemotePosition {
@@ -318,8 +325,10 @@ impl Checkpoint {
             };
             Some((key, at))
         })?;
+
         let session = reader.u32()?;
         let subscribed = reader.list(|r| Some((r.text()?.to_owned(), r.u8()?)))?;
+
         let backlogs = reader.list(|r| {
             let id = Uuid::from_bytes(r.id()?);
             let backlog = Backlog {
@@ -332,12 +341,14 @@ impl Checkpoint {
             };
             Some((TopicId(id), backlog))
         })?;
+
         let mut copies = None;
         let mut producer = None;
         if !reader.rest().is_empty() {
             copies = Some(RemoteCopies::read(&mut reader)?);
             producer = reader.optional(SharedProducer::read)?;
         }
+
         Some(Self {
             link_id,
             copies,

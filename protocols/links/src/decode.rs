@@ -151,6 +151,7 @@ impl<'a> Decoder<'a> {
             image: self.image,
             is_mqtt,
         };
+
         let Some(view) = &self.selection.view else {
             let key = record.key.unwrap_or_default();
             let value = record.value.unwrap_or_default();
@@ -176,6 +177,7 @@ impl<'a> Decoder<'a> {
                 }
                 Passed::Never | Passed::OtherWay => {}
             }
+
             let is_hidden = is_mqtt
                 && record.headers.last(b"mqtt.topic").is_none()
                 && (*self.topic == *OVERFLOW_TOPIC
@@ -184,6 +186,7 @@ impl<'a> Decoder<'a> {
             let name = is_named.then_some(self.mqtt_topic.as_str());
             return Some(Body::Record(copy(record, name, &mark)));
         };
+
         let marks = View::new(record, is_mqtt);
         let matches = |name: &str| {
             view.filters()
@@ -198,6 +201,7 @@ impl<'a> Decoder<'a> {
         if !is_wanted {
             return None;
         }
+
         let batch = &Bytes::new();
         let (mut message, _) = marks.message(&self.mqtt_topic, &mapping::Source { batch });
         message.retain |= self.is_retained;

@@ -153,6 +153,7 @@ impl Feeds {
                 counters.lost_with(&topic, backlog.unsent);
             }
         }
+
         let mut follower = match selection.view {
             Some(_) => LogFollower::new(i64::MAX),
             None => LogFollower::without_routes(),
@@ -160,6 +161,7 @@ impl Feeds {
         for (id, next) in &checkpoint.sent.offsets {
             follower.park_at(*id, *next);
         }
+
         let copies = checkpoint.copies.clone();
         let feeds = Self {
             refill: Refill::new(selection.view.as_ref(), &link.spec, copies),
@@ -223,12 +225,14 @@ impl Feeds {
         ))
         .await;
         self.has_read_initial.store(true, Ordering::Relaxed);
+
         let mut changes = node.image_changes();
         let mut opened = node.opened_partitions();
         let mut may_rest = false;
         loop {
             changes.borrow_and_update();
             opened.borrow_and_update();
+
             if outbox.has_room()
                 && self
                     .refill
@@ -243,6 +247,7 @@ impl Feeds {
                 }
                 tokio::task::yield_now().await;
             }
+
             let image = node.image();
             self.refresh(&image);
             let has_room = outbox.has_room();
@@ -261,6 +266,7 @@ impl Feeds {
                 Err(is_held) => is_held,
             };
             drop(image);
+
             let refill_at = self.refill.due_at().filter(|_| has_room);
             if refill_at.is_some_and(|at| at <= node.env().now()) {
                 continue;
@@ -269,6 +275,7 @@ impl Feeds {
                 node.env().sleep(REST).await;
                 continue;
             }
+
             tokio::select! {
                 biased;
                 () = outbox.room(), if !has_room => {}
@@ -311,6 +318,7 @@ impl Feeds {
         let is_new = before
             .as_ref()
             .is_none_or(|before| before.version != image.version);
+
         if is_new {
             let mut former = std::mem::take(&mut state.feeds);
             let mut wanted = self.selection.partitions(image);
@@ -318,10 +326,12 @@ impl Feeds {
             for of_topic in wanted.chunk_by(|one, next| one.0.topic == next.0.topic) {
                 self.follow(state, &mut former, of_topic);
             }
+
             former.retain(|id, _| image.partition(*id).is_none());
             if let Some(before) = &before {
                 self.count_deleted(&state.backlogs(before, &former), &former);
             }
+
             let is_wanted = |topic| {
                 let first = TopicTails::partition_ids(topic).next();
                 first.is_some_and(|first| state.feeds.contains_key(&first))
@@ -331,6 +341,7 @@ impl Feeds {
                 .follower
                 .forget(|topic| image.topic_by_id(topic).is_some());
         }
+
         for (id, feed) in &mut state.feeds {
             // A replica may have left and come back since the last look.
             if is_new
@@ -400,6 +411,7 @@ impl Feeds {
         let FeedsState {
             feeds, follower, ..
         } = &mut *self.state.lock();
+
         let now = self.selection.node.env().now();
         let mut is_blind = false;
         for (id, feed) in &*feeds {
@@ -416,6 +428,7 @@ impl Feeds {
                 feed.tail.jump(ends.stable_end);
             }
         }
+
         loop {
             let request = match follower.next_read(image, now) {
                 NextRead::Read(request) => request,
@@ -428,6 +441,7 @@ impl Feeds {
                 follower.pause(request.partition, now + RETRY_PAUSE);
                 continue;
             };
+
             return Ok(Fetch {
                 from: Source {
                     topic: feed.topic.clone(),
@@ -450,6 +464,7 @@ impl Feeds {
             at_least_one_batch: true,
             end,
         };
+
         let view = self.selection.view.as_ref();
         let view = view.filter(|_| end.0 - offset.0 >= INDEXED_FROM_RECORDS);
         let isolation = Isolation::ReadCommitted;
@@ -461,6 +476,7 @@ impl Feeds {
             Some(view) => view.knows_routes(id, image.version).await,
             None => true,
         };
+
         let lost = |next: Offset, why| Some((vec![lose(image, from.clone(), next, why)], next));
         // Other links may have filled the memory during the read.
         let bytes_max = link.outbox.read_bytes_max();
@@ -489,6 +505,7 @@ impl Feeds {
             Err(ReadError::Damaged { end, .. }) => lost(end.max(offset.next()), Skip::Corrupt),
             _ => None,
         };
+
         let mut values = SiteValues::default();
         if let Some((items, _)) = &decoded {
             values.add_items(link, items);
@@ -497,6 +514,7 @@ impl Feeds {
         if let Err(Failure { reason, .. }) = &reclaimed {
             tracing::warn!(link = %link.name, %reason, "link cannot check its two-way topics; retrying");
         }
+
         let state = &mut *self.state.lock();
         let Some(feed) = state.feeds.get_mut(&id) else {
             return;

@@ -182,10 +182,12 @@ pub(crate) async fn send_initial(
         RetainedSent::Through(topic) => Some(topic),
         RetainedSent::All => return,
     };
+
     let partitions: Vec<_> = starts.iter().map(|(id, _)| *id).collect();
     while !partitions.is_empty() && !view.knows_retained(partitions.clone()).await {
         node.env().sleep(RETRY_PAUSE).await;
     }
+
     let mut is_left = !partitions.is_empty();
     while is_left {
         refresh();
@@ -201,6 +203,7 @@ pub(crate) async fn send_initial(
             node.env().sleep(RETRY_PAUSE).await;
             continue;
         };
+
         let image = node.image();
         let items = page.records.into_iter().filter_map(|record| {
             let place = partitions.binary_search(&record.partition).ok()?;
@@ -214,9 +217,11 @@ pub(crate) async fn send_initial(
             ))
         });
         outbox.push(items.collect());
+
         (is_left, after) = (page.next.is_some(), page.next);
         tokio::task::yield_now().await;
     }
+
     outbox.push(vec![Item::Reached(Progress::Retained(RetainedSent::All))]);
 }
 
@@ -251,6 +256,7 @@ impl RefillState {
             }
         }
         let has_changed = self.missed_bytes != before;
+
         while self.missed_bytes > MISSED_BYTES_MAX {
             let lists = self.copies.missed.iter_mut();
             let others = lists.filter(|(other, _)| Some(**other) != self.copies.address);
@@ -284,6 +290,7 @@ impl Refill {
             .map(|filter| (filter.clone(), hash(filter)))
             .collect();
         let all: BTreeSet<u32> = filters.iter().map(|(_, hash)| *hash).collect();
+
         let mut copies = stored.unwrap_or_else(|| RemoteCopies {
             filters: all.clone(),
             ..RemoteCopies::default()
@@ -294,6 +301,7 @@ impl Refill {
             .unwrap_or_default();
         let hosts: BTreeSet<u32> = hosts.iter().map(|host| address_hash(host)).collect();
         copies.missed.retain(|address, _| hosts.contains(address));
+
         let mut state = RefillState {
             cursor: (copies.filters != all).then(RefillCursor::default),
             inbound_at: None,
@@ -330,6 +338,7 @@ impl Refill {
         } else if !has_session {
             self.begin(state, RefillCause::LostSession, now);
         }
+
         if state.inbound_at.is_none() && state.cursor.is_some() {
             let is_enforced = state.copies.inbound == InboundValues::Enforced;
             if is_enforced && has_session {
@@ -338,6 +347,7 @@ impl Refill {
             let waits = has_session || !is_enforced;
             state.inbound_at = Some(if waits { now + YIELD_FOR } else { now });
         }
+
         state.copies.address = Some(hash);
         let missed = state
             .copies
@@ -491,6 +501,7 @@ impl Refill {
             return 0;
         };
         let is_last_round = cursor.is_inbound || inbound == InboundValues::Omitted;
+
         // An index that lags behind the positions would give an older value than the link has sent.
         let partitions: Vec<_> = positions.iter().map(|(id, _)| *id).collect();
         let read = async {
@@ -507,6 +518,7 @@ impl Refill {
             Some((page, inbound, deletions_of(selection, view, missed).await?))
         };
         let read = read.await;
+
         let image = selection.node.image();
         let state = &mut *self.state.lock();
         if state.pass != pass {
@@ -519,6 +531,7 @@ impl Refill {
             });
             return 0;
         };
+
         let mut messages = Vec::new();
         let mut unsendable = 0;
         for record in page.records {
@@ -541,6 +554,7 @@ impl Refill {
                 messages.extend(source.zip(Some(message)));
             }
         }
+
         let item = |(source, message)| Item::Retained(source, message, Progress::None);
         let mut items: Vec<_> = messages.into_iter().map(item).collect();
         state.cursor = match page.next {
@@ -557,6 +571,7 @@ impl Refill {
             state.replaced.clear();
             items.push(Item::Reached(Progress::Refilled(pass)));
         }
+
         outbox.push(items);
         unsendable
     }

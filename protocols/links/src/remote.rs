@@ -121,6 +121,7 @@ impl Remote {
         let Some((last, others)) = all.split_last() else {
             return Err(unresolved(&"it has no address"));
         };
+
         for other in others {
             if let Ok(Ok(stream)) = self.env.timeout(ADDRESS_WAIT, net.connect(*other)).await {
                 return Ok(stream);
@@ -162,6 +163,7 @@ impl Remote {
                 dir.display()
             )));
         }
+
         let fs = self.env.fs.clone();
         let name = path.display().to_string();
         let read = move || fs.read(&path, FILE_BYTES_MAX);
@@ -183,6 +185,7 @@ impl Remote {
         let Some((cert, key)) = self.spec.cert.as_ref().zip(self.spec.key.as_ref()) else {
             return Ok(None);
         };
+
         let chain = self.certificates(cert).await?;
         let der = PrivateKeyDer::from_pem_slice(&self.secret(key).await?);
         let der = der.map_err(|_| {

@@ -84,6 +84,7 @@ impl Running {
         let sent = checkpoint.sent.clone();
         let node = broker.link_node();
         let remote = Remote::new(&node, name, &link.spec);
+
         let received = checkpoint.received.clone();
         // A session's subscriptions keep the bridge bit of the connection that created them.
         let bit = if link.spec.no_bridge_bit {
@@ -92,8 +93,10 @@ impl Running {
             ""
         };
         let received = received.in_session(&link.spec.url, &format!("{}{bit}", remote.client_id));
+
         let outbox = Outbox::new(selection.clone(), &link.spec, counters.clone(), sent);
         let outbox = Arc::new(outbox);
+
         Self {
             name: name.to_owned(),
             set_aside: SetAside::new(
@@ -151,6 +154,7 @@ impl Running {
                 env.sleep_until_tick(CHECKPOINT_INTERVAL).await;
             }
         };
+
         tokio::select! {
             biased;
             () = self.discarded.cancelled() => {}
@@ -167,6 +171,7 @@ impl Running {
         let mut back_off = BACK_OFF_MIN;
         let mut memory = mqtt::ReconnectState::default();
         self.set_aside.loaded().await;
+
         loop {
             let failure = tokio::select! {
                 biased;
@@ -174,10 +179,12 @@ impl Running {
                 failure = self.attempt(&mut memory) => failure,
             };
             self.outbox.rewind();
+
             // An attempt without a user does not reach the remote, and so needs no back-off.
             if self.note(failure) || self.selection.check_user().is_err() {
                 back_off = BACK_OFF_MIN;
             }
+
             // The pause is up to a quarter shorter, so that the links of many sites do not
             // reconnect at once.
             let pause = back_off.mul_f64(1.0 - (env.random_u64() % 256) as f64 / 1024.0);
@@ -282,6 +289,7 @@ impl Running {
             Kind::Mqtt => (!spec.out.is_empty()).then_some(0),
         };
         let lags = unread.zip(inbound);
+
         let (state, cause) = self.state();
         let (set_aside, set_aside_topics) = self.set_aside.summary();
         let condition = self.condition.lock();
@@ -302,6 +310,7 @@ impl Running {
             .chain(reason)
             .chain(advice)
             .chain(self.counters.losses());
+
         Status {
             state,
             last_error: errors.reduce(|first, second| format!("{first}; {second}")),
@@ -331,6 +340,7 @@ impl Running {
         let (state, cause) = self.state();
         let (set_aside, _) = self.set_aside.summary();
         let condition = self.condition.lock();
+
         let trouble = if let Some(stalled) = condition.stalled_for(now) {
             let seconds = stalled.as_secs();
             let state = state.name();
@@ -344,6 +354,7 @@ impl Running {
         } else {
             return None;
         };
+
         let last_failure = condition.last_failure.as_ref();
         let cause =
             (cause.as_ref()).or_else(|| last_failure.filter(|_| state == State::Connecting));
@@ -386,12 +397,14 @@ impl Running {
         if self.discarded.is_cancelled() {
             return Err(Failure::retry(RELOADING));
         }
+
         let image = self.broker.image();
         let sent = self.outbox.checked_sent(&stored.sent);
         let mut sent = sent.map_err(|violation| self.discard(&violation))?;
         sent.offsets.retain(|id, _| image.partition(*id).is_some());
         let mut backlogs = self.feeds.backlogs();
         self.outbox.add_unsent(&mut backlogs);
+
         let is_level_4 = image.feature_level >= FeatureLevel::V4;
         // The positions are read first, so that no position passes a deletion that the copies do
         // not list.
@@ -404,6 +417,7 @@ impl Running {
             sent,
             received: self.received.lock().clone(),
         };
+
         if checkpoint != *stored {
             // A node that has regained the partition must not overwrite another node's later
             // checkpoint.

@@ -51,6 +51,7 @@ impl Selection {
             login_rights: None,
             user_id: None,
         };
+
         let names = prefixed(&spec.local_prefix, &spec.out).into_iter();
         let (view, topics) = match kind {
             Kind::Mqtt => {
@@ -60,6 +61,7 @@ impl Selection {
             }
             Kind::Kafka => (None, names.collect()),
         };
+
         Self {
             broker: broker.clone(),
             has_user: user.is_some(),
@@ -112,12 +114,14 @@ impl Selection {
         if !security.users().is_loaded() {
             return Err(Failure::retry("the users of this node are not loaded yet"));
         }
+
         let user = &self.caller.principal;
         let is_built_in =
             user.is_anonymous() || user.name() == self.node.config().security.bootstrap_user;
         if !is_built_in && security.users().id_of(user.name()).is_none() {
             return Err(Failure::blocked(format!("the local {user} does not exist")));
         }
+
         if security.bans().is_banned(&self.caller) {
             Err(Failure::blocked(format!(
                 "the local {user}, or the client id {}, is banned",

@@ -82,9 +82,11 @@ impl Url {
                 );
             }
         };
+
         if hosts.contains('@') {
             return Err("--url takes no login: use --user and --password-file".into());
         }
+
         let hosts = hosts.strip_suffix('/').unwrap_or(hosts).split(',');
         let hosts: Option<_> = hosts.map(|host| with_port(host, port)).collect();
         let hosts = hosts.ok_or("--url needs HOST or HOST:PORT, and commas between several")?;
@@ -181,10 +183,12 @@ pub fn validate(name: &str, spec: &LinkSpec) -> Result<(), String> {
             "a link's name has 1 to {NAME_BYTES_MAX} letters, digits, dots, hyphens and underscores"
         ));
     }
+
     let url = Url::parse(&spec.url)?;
     check_sizes(spec, &url)?;
     start(spec)?;
     check_rules(spec, &url)?;
+
     for (option, names) in [
         ("--out", &spec.out),
         ("--in", &spec.inbound),
@@ -201,6 +205,7 @@ pub fn validate(name: &str, spec: &LinkSpec) -> Result<(), String> {
             }
             Kind::Kafka => is_legal_topic_name(name) && !name.starts_with("__"),
         };
+
         let local = local.iter().map(|name| (name, true));
         let mut all = local.chain(remote.iter().map(|name| (name, false)));
         if let Some((name, _)) = all.find(|(name, is_local)| !is_legal(name, *is_local)) {
@@ -213,6 +218,7 @@ pub fn validate(name: &str, spec: &LinkSpec) -> Result<(), String> {
             ));
         }
     }
+
     let out = prefixed(&spec.local_prefix, &spec.out);
     let overlaps = mainstem_broker_mapping::filter::overlaps;
     let mut live = prefixed(&spec.local_prefix, &spec.live).into_iter();
@@ -245,6 +251,7 @@ fn check_sizes(spec: &LinkSpec, url: &Url) -> Result<(), String> {
             "an option of a link has at most {ITEMS_MAX} values"
         ));
     }
+
     let files = [&spec.password_file, &spec.ca, &spec.cert, &spec.key];
     let names = [
         &spec.user,
@@ -273,6 +280,7 @@ fn check_sizes(spec: &LinkSpec, url: &Url) -> Result<(), String> {
             "a value of a link's option has 1 to {TEXT_BYTES_MAX} bytes, and no control character"
         ));
     }
+
     let climbs = |file: &String| {
         Path::new(file)
             .components()
@@ -306,6 +314,7 @@ fn check_rules(spec: &LinkSpec, url: &Url) -> Result<(), String> {
     let is_property = |name: &String| PROPERTIES.split(' ').any(|known| known == name);
     let prefixes = [&spec.local_prefix, &spec.remote_prefix];
     let rates = [spec.max_messages_per_second, spec.max_bytes_per_second];
+
     #[rustfmt::skip]
     let mistakes = [
         (spec.out.is_empty() && spec.inbound.is_empty(), "a link needs --out or --in"),
@@ -355,6 +364,7 @@ fn check_rules(spec: &LinkSpec, url: &Url) -> Result<(), String> {
         (!spec.sasl_extension.iter().all(|text| is_sasl_extension(text)),
             "--sasl-extension takes NAME=VALUE in ASCII; the name has only letters, and is not auth"),
     ];
+
     match mistakes.into_iter().find(|(is_made, _)| *is_made) {
         Some((_, mistake)) => Err(mistake.to_owned()),
         None => Ok(()),

@@ -97,6 +97,7 @@ impl Supervisor {
         let mut led = node.led_changes();
         let mut tasks = BTreeMap::new();
         let mut before = None::<Arc<Image>>;
+
         loop {
             changes.borrow_and_update();
             led.borrow_and_update();
@@ -105,6 +106,7 @@ impl Supervisor {
             if is_stopped {
                 return;
             }
+
             let image = node.image();
             if let Some(before) = before.take() {
                 self.log_deletions(&before, &image, &tasks);
@@ -113,6 +115,7 @@ impl Supervisor {
                 self.begin_missing(&image, &mut tasks);
                 self.delete_orphans(&image, &tasks).await;
             }
+
             let is_idle = image.links.is_empty() && self.store.names().is_empty();
             before = Some(image).filter(|image| !image.links.is_empty());
             tokio::select! {
@@ -166,6 +169,7 @@ impl Supervisor {
                 }
             }
         }
+
         for (name, ended, stays) in ending {
             // The task has ended, whether or not the channel reports an error.
             let _ = ended.await;
@@ -182,6 +186,7 @@ impl Supervisor {
             let Some(since) = term.filter(|_| !tasks.contains_key(name)) else {
                 continue;
             };
+
             let stop = self.stop.child_token();
             let ownership = Arc::new(Ownership::new(&self.broker, name, since));
             let run = self
@@ -205,6 +210,7 @@ impl Supervisor {
             let Some(since) = self.store.term(&name, None).filter(|_| !is_used) else {
                 continue;
             };
+
             let deleted = async {
                 let guard = Ownership::new(&self.broker, &name, since).guard().ok()?;
                 set_aside::clear(node, &name, guard.as_ref()).await.ok()?;

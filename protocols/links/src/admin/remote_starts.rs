@@ -91,6 +91,7 @@ impl Links {
             .map(|link| link.remote_starts.clone())
             .unwrap_or_default();
         starts.retain(|topic, _| all.contains(topic));
+
         let is_moved = old.is_some_and(|old| old.spec.url != spec.url) && !starts.is_empty();
         let mut ends = BTreeMap::new();
         if tries && (is_moved || !new.is_empty()) {
@@ -100,6 +101,7 @@ impl Links {
             };
             ends = found;
         }
+
         for (topic, start) in &mut starts {
             if is_moved
                 && ends.get(topic).is_none_or(|noted| {
@@ -109,6 +111,7 @@ impl Links {
                 *start = RemoteStart::default();
             }
         }
+
         for topic in new {
             let start = ends.remove(&topic).unwrap_or_default();
             starts.insert(topic, start);

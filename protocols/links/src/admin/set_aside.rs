@@ -98,6 +98,7 @@ impl Links {
             revision: link.revision,
             action,
         };
+
         let mut count = 0;
         if image.feature_level >= FeatureLevel::V4 {
             let Answer::Count(answered) = self.ask(name, Request::SetAside(order)).await? else {
@@ -105,11 +106,13 @@ impl Links {
             };
             count = answered;
         }
+
         let of_topic = topic.as_ref().map(|topic| format!(" of {topic}"));
         let messages = format!("set-aside messages{}", of_topic.unwrap_or_default());
         if count == 0 && topic.is_some() {
             return Err(Error::Conflict(format!("link {name} has no {messages}")));
         }
+
         self.audit(caller, operation, &format!("{name}: {count} {messages}"));
         let note = format!("{verb} {count} {messages}");
         Ok(self.info(name, link, vec![note]).await)

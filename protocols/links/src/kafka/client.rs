@@ -152,6 +152,7 @@ impl KafkaTopic {
             builder.push_record(0, timestamp, Some(key), Some(&record.value), []);
         }
         let written = builders.keys().copied().collect();
+
         for (leader, indexes) in &self.partitions {
             let mut batches = Vec::new();
             for (index, builder) in indexes
@@ -165,6 +166,7 @@ impl KafkaTopic {
             if batches.is_empty() {
                 continue;
             }
+
             let topic = TopicProduceData::default()
                 .with_name(topic_name(&self.name))
                 .with_partition_data(batches);
@@ -249,6 +251,7 @@ impl KafkaTopic {
         let index = data.partition_index;
         let what = format!("partition {}-{index}", self.name);
         accepted(&what, data.error_code, None)?;
+
         let corrupt = |error: &dyn std::fmt::Display| Failure::blocked(format!("{what}: {error}"));
         let position = self.positions.get_mut(&index);
         let position = position.ok_or_else(|| Failure::retry("malformed Fetch response"))?;

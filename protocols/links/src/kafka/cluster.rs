@@ -86,6 +86,7 @@ impl Cluster {
         known: &mut Vec<String>,
     ) -> Result<Self, Failure> {
         let (mut control, mut metadata) = bootstrap(remote, &names, known).await?;
+
         let mut absent = unknown_topics(&metadata);
         let creatable = remote_names(&remote.spec, &remote.spec.out);
         absent.retain(|name| remote.spec.create_topics && creatable.contains(name));
@@ -100,10 +101,12 @@ impl Cluster {
                 remote.env.sleep(CREATED_LOOK_EVERY).await;
             }
         }
+
         let request = request_for(&control, &names);
         let topics = topics_of(&metadata, &request)?;
         let addresses = leader_addresses(&metadata, &topics)?;
         *known = addresses.values().cloned().collect();
+
         let mut leaders = BTreeMap::new();
         for (id, address) in addresses {
             let connection = Connection::open(remote, &address).await;
@@ -113,6 +116,7 @@ impl Cluster {
             })?;
             leaders.insert(id, connection);
         }
+
         let id = metadata.cluster_id.as_ref().map_or("", |id| id.as_str());
         Ok(Self {
             source: Source::new(&remote.spec.url, id),
@@ -145,6 +149,7 @@ impl Cluster {
             .map(Connection::version::<FetchRequest>);
         let has_ids = self.topics.values().all(|topic| topic.id != 0)
             && versions.all(|version| version.is_ok_and(|version| version >= FETCH_IDS_FROM));
+
         for connection in self.leaders.values_mut().filter(|_| !has_ids) {
             connection.limit_version::<FetchRequest>(FETCH_IDS_FROM - 1);
         }
@@ -219,6 +224,7 @@ async fn bootstrap(
             .filter(|address| !remote.hosts.contains(address))
             .cloned(),
     );
+
     for address in &addresses {
         let failure = match Connection::open(remote, address).await {
             Err(failure) => failure,
@@ -237,6 +243,7 @@ async fn bootstrap(
         }
         first.get_or_insert(failure);
     }
+
     Err(first.unwrap_or_else(|| Failure::blocked("the URL has no host")))
 }
 
@@ -304,11 +311,13 @@ pub(super) fn topics_of(
         let found = found.filter(|topic| !is_unknown(topic));
         let found = found.ok_or_else(|| Failure::blocked(format!("{what} does not exist")))?;
         accepted(&what, found.error_code, None)?;
+
         partitions += found.partitions.len();
         if partitions > PARTITIONS_MAX {
             let text = format!("the remote topics have more than {PARTITIONS_MAX} partitions");
             return Err(Failure::blocked(text));
         }
+
         let mut leaders = vec![-1; found.partitions.len().max(1)];
         for partition in &found.partitions {
             let index = usize::try_from(partition.partition_index).ok();
@@ -320,6 +329,7 @@ pub(super) fn topics_of(
             let text = format!("remote partition {name}-{index} has no leader");
             return Err(Failure::retry(text));
         }
+
         let topic = Topic {
             id: found.topic_id.as_u128(),
             leaders,
@@ -327,6 +337,7 @@ pub(super) fn topics_of(
         };
         topics.insert(name.to_owned(), topic);
     }
+
     Ok(topics)
 }
 
@@ -343,6 +354,7 @@ pub(super) fn leader_addresses(
         let text = format!("the remote partitions have more than {LEADERS_MAX} leaders");
         return Err(Failure::blocked(text));
     }
+
     let is_host = |host: &str| {
         host.len() <= HOST_BYTES_MAX && host.bytes().all(|byte| byte.is_ascii_graphic())
     };

@@ -57,6 +57,7 @@ impl Iterator for Committed {
             Err(error @ BatchError::BaseOffset(_)) => return Some(Err(error)),
             Err(error) => return Some(Ok(Fetched::Corrupt(header, error))),
         }
+
         let last = header.last_offset().0;
         while let Some((_, producer)) = self.aborted.pop_if(|(first, _)| *first <= last) {
             self.aborting.insert(producer);
@@ -66,6 +67,7 @@ impl Iterator for Committed {
         if Marker::of(&header, &batch).is_some_and(|marker| !marker.commit) {
             self.aborting.remove(&producer);
         }
+
         let is_aborted = attributes.is_transactional() && self.aborting.contains(&producer);
         Some(Ok(if attributes.is_control() || is_aborted {
             Fetched::Hidden(header)

@@ -79,6 +79,7 @@ impl Connection {
             moved_at: Duration::ZERO,
             timer: None,
         };
+
         let versions = connection.call(&ApiVersionsRequest::default()).await;
         let versions = versions.map_err(|mut failure| {
             failure.reason +=
@@ -90,6 +91,7 @@ impl Connection {
         if !remote.spec.inbound.is_empty() {
             connection.version::<FetchRequest>()?;
         }
+
         Box::pin(sasl::log_in(remote, &mut connection)).await?;
         Ok(connection)
     }
@@ -178,6 +180,7 @@ impl Connection {
         } else {
             RESPONSE_BYTES_MAX
         };
+
         let response = ready!(self.poll_frame(context, bytes_max)).and_then(|frame| {
             let awaited = self.awaited.pop_front();
             let awaited = awaited.ok_or_else(|| io::Error::other("unexpected response"))?;

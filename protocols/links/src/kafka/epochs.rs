@@ -33,6 +33,7 @@ pub(super) async fn begin(
         link.ownership.confirm().await?;
         return Ok(fresh);
     }
+
     let both = format!("{} {}", image.cluster_id, remote.cluster());
     let clusters = murmur2(both.as_bytes()).cast_unsigned();
     let may_run = |owner: &Member| {
@@ -51,6 +52,7 @@ pub(super) async fn begin(
             && stored.unused_epoch < end
             && stored.owners.iter().any(may_run)
     });
+
     let mut shared = kept.unwrap_or(SharedProducer {
         clusters,
         id: fresh.0.0,
@@ -59,6 +61,7 @@ pub(super) async fn begin(
     });
     shared.owners.retain(may_run);
     shared.owners.push(me);
+
     let id = ProducerId(shared.id);
     let first = ProducerEpoch(shared.unused_epoch.cast_signed());
     *link.producer.lock() = Some(shared);

@@ -22,9 +22,11 @@ pub fn response(input: &[u8]) -> &'static str {
         let version = i16::from(version).clamp(R::SHAPE.min, R::SHAPE.max);
         client::decode::<R>(version, 0, Bytes::copy_from_slice(frame)).ok()
     }
+
     let [key, version, frame @ ..] = input else {
         return "short";
     };
+
     let version = *version;
     let outcome = match key {
         0 => decode::<m::ProduceRequest>(version, frame).map(|_| "Produce"),

@@ -101,10 +101,12 @@ pub(super) async fn run(
             Err(failure) => Err(failure),
         };
         link.inbound_lag(None);
+
         if !failure.is_blocked || link.remote.spec.out.is_empty() {
             retry_window.wait_to_retry(failure).await?;
             continue;
         }
+
         link.note_denial(Some(failure));
         if let Some(opened) = opened.take() {
             opened(None);
@@ -142,11 +144,13 @@ impl<'a> Consumer<'a> {
             lags: BTreeMap::new(),
             measured: BTreeSet::new(),
         };
+
         let mut has_placed = false;
         for name in &names {
             LocalTopic::open(link, &local_name(link, name)).await?;
             has_placed |= consumer.place(name).await?;
         }
+
         if has_placed {
             link.save().await?;
         }
@@ -169,6 +173,7 @@ impl<'a> Consumer<'a> {
         let is_known = link
             .remote_position(name, 0)
             .is_some_and(|known| is_same(&known));
+
         let mut unplaced = BTreeMap::<i32, Vec<i32>>::new();
         for (index, leader) in (0..).zip(&topic.leaders) {
             match link.remote_position(name, index) {
@@ -189,6 +194,7 @@ impl<'a> Consumer<'a> {
                 _ => unplaced.entry(*leader).or_default().push(index),
             }
         }
+
         let is_new = link.remote_position(name, 0).is_none();
         let noted = link.link.remote_starts.get(name);
         let start = if is_new && noted.is_none() {
@@ -212,6 +218,7 @@ impl<'a> Consumer<'a> {
             };
             offsets.extend(partitions.into_iter().zip(found));
         }
+
         if let Some(noted) =
             noted.filter(|noted| is_new && noted.topic_id == topic_id.to_be_bytes())
         {
@@ -219,6 +226,7 @@ impl<'a> Consumer<'a> {
                 *offset = *end;
             }
         }
+
         let noted_id = noted.map(|noted| u128::from_be_bytes(noted.topic_id));
         let known = link.remote_position(name, 0);
         let known_id = known.map(|known| known.topic_id).or(noted_id);
@@ -231,6 +239,7 @@ impl<'a> Consumer<'a> {
             link.counters.deleted(&topic);
             link.counters.lost_with(&topic, 0);
         }
+
         // Partition 0 comes last, because a position for partition 0 implies one for every
         // partition.
         for (&index, &offset) in offsets.iter().rev() {
@@ -250,16 +259,19 @@ impl<'a> Consumer<'a> {
         for leader in &unanswered {
             self.fetch(*leader, 0)?;
         }
+
         loop {
             let (leader, response) = self.next_response().await?;
             // The lag is also reported before the copy, which may block the link.
             self.report_lag(leader, &response);
+
             self.memory
                 .set(self.buffered_bytes() + record_bytes(&response));
             let has_advanced = self.take(leader, &response).await?;
             self.report_lag(leader, &response);
             drop(response);
             self.memory.set(self.buffered_bytes());
+
             if !has_advanced {
                 self.link.remote.env.sleep(IDLE_PAUSE).await;
             }
@@ -306,6 +318,7 @@ impl<'a> Consumer<'a> {
         } else {
             self.measured.remove(&leader)
         };
+
         for topic in &response.responses {
             let name = &self.cluster.name_of(topic);
             for data in topic.partitions.iter().filter(|data| data.error_code == 0) {
@@ -320,6 +333,7 @@ impl<'a> Consumer<'a> {
                 };
             }
         }
+
         let lags = self.lags.values();
         let total = lags.fold(0, |sum, lag| lag.saturating_add(sum));
         let is_known = self.measured.len() == self.cluster.leaders.len();
@@ -330,6 +344,7 @@ impl<'a> Consumer<'a> {
         let all_bytes = ALL_FETCHES_BYTES_MAX.min(self.memory.room_to_request());
         let bytes = (all_bytes / self.cluster.leaders.len()).clamp(STEP_BYTES_MIN, FETCH_BYTES_MAX);
         let bytes = self.link.pace.fetch_bytes(bytes) as i32;
+
         let mut topics = Vec::new();
         for (name, topic) in &self.cluster.topics {
             let led = (0..).zip(&topic.leaders).filter(|(_, id)| **id == leader);
@@ -345,6 +360,7 @@ impl<'a> Consumer<'a> {
                     .with_partition_max_bytes(bytes);
                 Some(partition)
             });
+
             // The id keeps a recreated topic from being read at this position.
             let named = if self.has_ids {
                 FetchTopic::default().with_topic_id(Uuid::from_u128(topic.id))
@@ -354,6 +370,7 @@ impl<'a> Consumer<'a> {
             let topic = named.with_partitions(partitions.collect());
             topics.extend((!topic.partitions.is_empty()).then_some(topic));
         }
+
         let turn = self.turns.entry(leader).or_default();
         let count = topics.len().max(1);
         *turn += 1;
@@ -362,6 +379,7 @@ impl<'a> Consumer<'a> {
             let first = *turn / count % partitions.len();
             partitions.rotate_left(first);
         }
+
         let request = FetchRequest::default()
             .with_max_wait_ms(wait_ms)
             .with_min_bytes(1)
@@ -376,6 +394,7 @@ impl<'a> Consumer<'a> {
         let connection = self.cluster.leader(leader)?;
         connection.throttled(response.throttle_time_ms);
         accepted(&connection.address, response.error_code, None)?;
+
         let mut has_advanced = false;
         for topic in &response.responses {
             let name = &self.cluster.name_of(topic);
@@ -425,6 +444,7 @@ impl<'a> Consumer<'a> {
                 ..position
             })
         };
+
         let is_out_of_range = data.error_code == ResponseError::OffsetOutOfRange.code();
         let key = (topic.to_owned(), partition);
         if self.unverified.contains(&key) && (data.error_code == 0 || is_out_of_range) {
@@ -444,6 +464,7 @@ impl<'a> Consumer<'a> {
                 }
             }
         }
+
         if is_out_of_range {
             let connection = self.cluster.leader(leader)?;
             let start = list_offsets(connection, topic, &[partition], EARLIEST).await?[0];
@@ -453,6 +474,7 @@ impl<'a> Consumer<'a> {
             }
             return moved(start, NO_EPOCH);
         }
+
         if data.error_code != 0 {
             accepted(&what(), data.error_code, None)?;
         }
@@ -466,9 +488,11 @@ impl<'a> Consumer<'a> {
             };
             return moved(diverging.end_offset.min(position.offset), epoch);
         }
+
         if data.records.as_ref().is_none_or(Bytes::is_empty) {
             return Ok(position);
         }
+
         let spec = &link.remote.spec;
         let unprefixed = topic.strip_prefix(&spec.remote_prefix);
         let copier = Copier {
@@ -507,6 +531,7 @@ impl Copier<'_> {
                     return Err(Failure::blocked(format!("{record}: {error}")));
                 }
             };
+
             // A marker is the only record of its batch.
             let timestamp = header
                 .attributes
@@ -514,6 +539,7 @@ impl Copier<'_> {
                 .then_some(header.max_timestamp);
             self.advance(&header, header.next_offset().0, timestamp);
         }
+
         self.flush().await?;
         self.checked_position()
     }
@@ -536,10 +562,12 @@ impl Copier<'_> {
             Ok(records) => records,
             Err(error) => return Ok(Err(error)),
         };
+
         // A decompressed batch may be far larger than the response, which is charged already.
         let mut memory = LinkMemory::new(&self.link.selection.node);
         memory.set(records.body_bytes().saturating_sub(batch.len()));
         charge_work(records.body_bytes()).await;
+
         for record in &records {
             let record = match record {
                 Ok(record) => record,

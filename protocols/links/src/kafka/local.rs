@@ -55,6 +55,7 @@ impl<'a> LocalTopic<'a> {
         if node.rights(&link.caller).topic(op::Write, name).is_err() {
             return Err(blocked("the user of --as lacks the right Write"));
         }
+
         let found = node.image().topic(name).cloned();
         let topic = match found {
             Some(topic) => topic,
@@ -69,6 +70,7 @@ impl<'a> LocalTopic<'a> {
         if topic.is_brokers_own() {
             return Err(blocked("it is internal"));
         }
+
         let config = node.topic_config(&topic);
         let now = link.remote.env.wall_ms();
         Ok(Self {
@@ -116,6 +118,7 @@ impl<'a> LocalTopic<'a> {
         {
             return Err(Unfit::Never(Skip::TooLarge));
         }
+
         let mark = (MARK_HEADER, Some(mark.as_str().as_bytes()));
         let framed = match self.framing.as_ref().zip(record.value) {
             Some((framing, value)) => framing.mark_fairly(value).await,
@@ -130,6 +133,7 @@ impl<'a> LocalTopic<'a> {
             .chain([mark])
             .chain(framed.as_ref().map(FrameMark::header));
         let encoded = EncodedRecord::new(record.key, record.value, headers);
+
         if encoded.size_bytes() + RECORD_OVERHEAD_BYTES > self.batch_bytes_max {
             Err(Unfit::Never(Skip::TooLarge))
         } else {
@@ -168,6 +172,7 @@ impl<'a> LocalTopic<'a> {
         let failed = |index: PartitionIndex, why: String| {
             Failure::retry(format!("local partition {}-{index}: {why}", topic.name))
         };
+
         let guard = link.admit_appends().await?;
         self.pending_bytes = 0;
         let mut tickets = Vec::new();
@@ -186,6 +191,7 @@ impl<'a> LocalTopic<'a> {
             let ticket = ticket.map_err(|error| failed(index, error.to_string()))?;
             tickets.push((index, count, ticket));
         }
+
         for (index, count, ticket) in tickets {
             let appended = ticket.await;
             appended.map_err(|error| failed(index, error.to_string()))?;

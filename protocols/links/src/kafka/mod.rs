@@ -83,6 +83,7 @@ pub(crate) async fn run(link: &Running) -> Failure {
             link.connected(address);
         }
     };
+
     let outbound = Box::pin(outbound::run(link, opened));
     let inbound = Box::pin(inbound::run(link, opened));
     let ended: Result<Infallible, Failure> = tokio::select! {

@@ -107,6 +107,7 @@ pub(super) async fn run(
     let id = Box::pin(epochs::begin(link, cluster.source, fresh)).await?;
     let mut producer = Producer::new(link, id, &cluster);
     opened(Some(&cluster.control.address));
+
     let mut retry_window = RetryWindow::new(&remote.env);
     let mut next = Ok(cluster);
     loop {
@@ -114,11 +115,13 @@ pub(super) async fn run(
             Ok(cluster) => producer.serve(cluster, &mut retry_window).await,
             Err(failure) => Err(failure),
         };
+
         link.note_transit(None);
         // A reservation that has failed may not be durable.
         if producer.reserved_epoch < producer.highest_epoch {
             return Err(failure);
         }
+
         retry_window.wait_to_retry(failure).await?;
         producer
             .queues
@@ -134,6 +137,7 @@ pub(super) async fn producer_id(
     /// The most retries. A broker that has just started fetches producer ids on demand.
     const LOOKS: u32 = 20;
     const LOOK_EVERY: Duration = Duration::from_millis(250);
+
     let request = InitProducerIdRequest::default()
         .with_transactional_id(None)
         .with_transaction_timeout_ms(i32::MAX);
@@ -143,6 +147,7 @@ pub(super) async fn producer_id(
             cluster.control.address
         )));
     }
+
     let mut response = cluster.control.call(&request).await?;
     for _ in 0..LOOKS {
         if response.error_code != ResponseError::CoordinatorLoadInProgress.code() {
@@ -151,6 +156,7 @@ pub(super) async fn producer_id(
         cluster.env.sleep(LOOK_EVERY).await;
         response = cluster.control.call(&request).await?;
     }
+
     let what = match ResponseError::try_from_code(response.error_code) {
         Some(ResponseError::ClusterAuthorizationFailed) => {
             "failed to get a producer id; an idempotent producer needs Write on a topic, or before \
@@ -159,6 +165,7 @@ pub(super) async fn producer_id(
         _ => "failed to get a producer id, which --out needs as an idempotent producer",
     };
     accepted(&what, response.error_code, None)?;
+
     let id = response.producer_id.0;
     let epoch = response.producer_epoch;
     if id >= 0 && epoch >= 0 {
@@ -223,6 +230,7 @@ impl<'a> Producer<'a> {
             request_bytes: REQUEST_BYTES_MIN,
             linger: None,
         };
+
         loop {
             if retry_window.is_failing() && !self.queues.values().any(PartitionQueue::is_behind) {
                 retry_window.note_success();
@@ -231,12 +239,14 @@ impl<'a> Producer<'a> {
                 Box::pin(epochs::reserve(self.link, self.id.0, self.highest_epoch)).await?;
                 self.reserved_epoch = self.highest_epoch;
             }
+
             self.link.ownership.check().await?;
             let sent_bytes = self.send(&mut session)?;
             charge_work(sent_bytes).await;
             let has_work = sent_bytes > 0 || self.queue_to_seal(&session).is_some();
             let transit = session.transit();
             self.link.note_transit(transit);
+
             let env = &self.link.remote.env;
             let linger = async {
                 match &mut session.linger {
@@ -254,6 +264,7 @@ impl<'a> Producer<'a> {
                 () = tokio::task::yield_now(), if has_work => Ok(Event::Idle),
                 () = async { env.sleep(TRANSIT_LOOK).await }, if transit.is_some() => Ok(Event::InTransit),
             };
+
             match event? {
                 Event::Response(leader, response) => {
                     self.settle(&mut session, leader, &response)?
@@ -367,6 +378,7 @@ impl<'a> Producer<'a> {
                 break;
             }
         }
+
         let topics = topics.into_iter().map(|(place, partitions)| {
             TopicProduceData::default()
                 .with_name(topic_name(&self.names[place]))
@@ -378,6 +390,7 @@ impl<'a> Producer<'a> {
             .with_timeout_ms(PRODUCE_TIMEOUT_MS)
             .with_topic_data(topics.collect());
         session.cluster.leader(leader)?.send(&request)?;
+
         let at = self.link.remote.env.now();
         let in_flight = session.in_flight.entry(leader).or_default();
         let sequence = keys.first().map_or(u64::MAX, |(sequence, _)| *sequence);
@@ -400,6 +413,7 @@ impl<'a> Producer<'a> {
     ) -> Result<(), Failure> {
         let connection = session.cluster.leader(leader)?;
         connection.throttled(response.throttle_time_ms);
+
         let in_flight = session.in_flight.entry(leader).or_default();
         let sent = in_flight.pop_front();
         let sent = sent.ok_or_else(|| Failure::retry("unexpected Produce response"))?;
@@ -408,12 +422,14 @@ impl<'a> Producer<'a> {
             let fits = (sent.bytes as f64 * QUICK.div_duration_f64(took)) as usize;
             session.request_bytes = REQUEST_BYTES_MAX.min(fits.max(session.request_bytes * 2));
         }
+
         let mut results = BTreeMap::new();
         for topic in &response.responses {
             for result in &topic.partition_responses {
                 results.insert((topic.name.0.as_str(), result.index), result);
             }
         }
+
         let mut outcome = Ok(());
         for (key, epoch) in sent.batches {
             let result = results.get(&(self.names[key.0].as_str(), key.1)).copied();
@@ -440,6 +456,7 @@ impl<'a> Producer<'a> {
             RecordListTooLarge, TopicAuthorizationFailed, UnsupportedCompressionType,
             UnsupportedForMessageFormat,
         };
+
         let error = ResponseError::try_from_code(result.error_code);
         let link = self.link;
         let message = result.error_message.as_ref();
@@ -453,6 +470,7 @@ impl<'a> Producer<'a> {
         else {
             return Ok(());
         };
+
         let outbox = &link.outbox;
         let sets_aside = sets_aside(&link.remote.spec);
         let why = || format!("{name}: {}", described(result.error_code, message));
@@ -501,6 +519,7 @@ impl<'a> Producer<'a> {
             }
             Some(_) => accepted(&name, result.error_code, message)?,
         }
+
         if !rejected.is_empty() {
             let sequences: Vec<_> = rejected.iter().map(|outgoing| outgoing.sequence).collect();
             outbox.reject(&sequences, &why());

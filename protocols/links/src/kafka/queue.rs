@@ -124,6 +124,7 @@ impl PartitionQueue {
             ..BatchOptions::default()
         };
         let mut builder = BatchBuilder::with_capacity(options, self.waiting_bytes.min(bytes_max));
+
         let mut records = Vec::new();
         let mut bytes = 0;
         while let Some(outgoing) = self.waiting.pop_front() {
@@ -139,6 +140,7 @@ impl PartitionQueue {
         }
         self.waiting_bytes -= bytes;
         self.next_sequence = self.next_sequence.next(records.len() as i32);
+
         let plain = builder.finish().map_err(Failure::blocked)?;
         let encoded = recompress(
             &plain,
@@ -149,6 +151,7 @@ impl PartitionQueue {
             usize::MAX,
         )
         .map_err(Failure::blocked)?;
+
         self.sealed.push_back(Batch {
             records,
             encoded: encoded.freeze(),

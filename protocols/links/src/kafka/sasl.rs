@@ -49,14 +49,17 @@ pub(super) async fn log_in(remote: &Remote, connection: &mut Connection) -> Resu
     let Some(user) = &remote.spec.user else {
         return Ok(());
     };
+
     let password = remote.password().await?.unwrap_or_default();
     let mechanism = remote.spec.sasl_mechanism.as_deref().unwrap_or("PLAIN");
     handshake(connection, mechanism).await?;
+
     let nonce = BASE64_STANDARD.encode(remote.env.random_uuid());
     let Some(scram) = Scram::new(mechanism, user, nonce) else {
         let message = [&b""[..], user.as_bytes(), &password].join(&0);
         return authenticate(connection, message).await.map(drop);
     };
+
     let first = authenticate(connection, format!("n,,{}", scram.first_bare).into()).await?;
     let failed = |address: &str, why| Failure::blocked(format!("login at {address} failed: {why}"));
     let challenge = scram.challenge(&first);
@@ -159,6 +162,7 @@ impl Scram {
         if nonce.strip_prefix(&self.nonce)?.is_empty() || !ITERATIONS.contains(&iterations) {
             return None;
         }
+
         Some(Challenge {
             message: message.to_owned(),
             nonce: nonce.to_owned(),

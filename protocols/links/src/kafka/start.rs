@@ -64,10 +64,12 @@ pub(super) async fn list_offsets(
         .with_isolation_level(READ_COMMITTED)
         .with_topics(vec![asked]);
     let response = connection.call(&request).await?;
+
     let found = response.topics.iter().flat_map(|topic| &topic.partitions);
     let found: BTreeMap<_, _> = found
         .map(|partition| (partition.partition_index, partition))
         .collect();
+
     let offset = |index: &i32| {
         let what = format!("remote partition {topic}-{index}");
         let missing = || Failure::retry(format!("{what} has no offset"));

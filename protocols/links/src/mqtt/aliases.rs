@@ -67,6 +67,7 @@ impl Aliases {
         if self.max == 0 || !TOPIC_BYTES.contains(&topic.len()) {
             return None;
         }
+
         let slot = |generation| Slot {
             topic: topic.to_owned(),
             generation,
@@ -86,6 +87,7 @@ impl Aliases {
             self.places.remove(&former.topic);
             *former = slot(former.generation + 1);
         }
+
         self.places.insert(topic.to_owned(), place);
         Some(place)
     }

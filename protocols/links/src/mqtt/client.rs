@@ -90,6 +90,7 @@ async fn connect_packet(remote: &Remote, session: &MqttSession) -> Result<BytesM
     if session.is_persistent {
         properties.u32(PropertyId::SessionExpiryInterval, u32::MAX);
     }
+
     let will = match &session.will {
         None => None,
         Some((topic, payload)) => Some(Will {
@@ -100,6 +101,7 @@ async fn connect_packet(remote: &Remote, session: &MqttSession) -> Result<BytesM
             properties: Properties::EMPTY,
         }),
     };
+
     let password = remote.password().await?;
     let connect = Connect {
         version: login::version(&remote.spec),
@@ -112,6 +114,7 @@ async fn connect_packet(remote: &Remote, session: &MqttSession) -> Result<BytesM
         password: password.map(Bytes::from),
         properties: properties.finish(),
     };
+
     let mut bytes = BytesMut::new();
     client::encode_connect(&connect, &mut bytes).map_err(Failure::blocked)?;
     Ok(bytes)
@@ -131,16 +134,19 @@ impl MqttClient {
             let connect = connect_packet(remote, session).await?;
             let address = &remote.hosts[session.host % remote.hosts.len()];
             let mut stream = remote.connect(address).await?;
+
             let version = login::version(&remote.spec);
             let mut frames = Frames::new(version, PACKET_BYTES_MAX_DEFAULT as usize);
             let exchange = login::exchange(&mut stream, &mut frames, &connect);
             let answered = remote.env.timeout(CONNACK_WAIT, exchange).await;
             let answered = answered.unwrap_or_else(|elapsed| Err(Failure::retry(elapsed)));
             let connack = answered.map_err(login::unanswered)?;
+
             let terms = login::terms(&remote.spec, &connack, false)?;
             if terms.qos == QoS::AtMostOnce {
                 return Err(ClientError(format!("{address} does not support QoS 1")));
             }
+
             // The login's large buffer is replaced by a small one.
             frames.buffer = BytesMut::from(&frames.buffer[..]);
             Ok(Self {

@@ -67,11 +67,13 @@ pub(super) async fn resolve(
         return Ok(false);
     };
     let latest = look_up(view, batch).await?;
+
     // Nothing is awaited from here on, so no message moves between the log, the refill, the outbox and the remote.
     let now = link.remote.env.now();
     let refill = &link.feeds.refill;
     let open = link.outbox.open_retained();
     conflicts.forget_sent(link);
+
     let mut must_save = false;
     for arrival in batch {
         let (Content::Message(publish), Some(begun)) =
@@ -79,6 +81,7 @@ pub(super) async fn resolve(
         else {
             continue;
         };
+
         let topic = &publish.topic;
         let latest = latest.get(topic).and_then(Option::as_ref);
         let is_outdated = contests.end(topic, begun)
@@ -94,6 +97,7 @@ pub(super) async fn resolve(
             }
             continue;
         }
+
         if link.selection.is_last_value(topic) {
             if let Some((record, false)) = latest {
                 conflicts.note_restored(topic.clone(), record.partition, record.offset);
@@ -103,6 +107,7 @@ pub(super) async fn resolve(
         }
         arrival.has_lost_retain = std::mem::take(&mut publish.retain);
     }
+
     Ok(must_save)
 }
 

@@ -152,6 +152,7 @@ impl<'a> Connection<'a> {
         let terms = session.terms;
         let mut answers = BytesMut::new();
         memory.echoes.note_connection(remote.env.now());
+
         Self {
             link,
             terms,
@@ -186,8 +187,10 @@ impl<'a> Connection<'a> {
         if self.terms.qos.bits() == 0 && link.remote.spec.qos != Some(0) {
             tracing::warn!(link = %link.name, "the remote takes only QoS 0, which can lose messages");
         }
+
         self.publish_state()?;
         self.subscriptions.begin(&self.terms, &mut self.answers)?;
+
         let mut tick = link.remote.env.sleep(half);
         let mut alarm = Alarm::default();
         let mut turns = 0;
@@ -198,15 +201,18 @@ impl<'a> Connection<'a> {
                 self.outbound.flights.note_read_pause(now);
                 self.note_progress(now);
             }
+
             self.decode()?;
             self.prepare_write(now);
             self.report_transit();
+
             let may_publish = self.is_set_up && !self.is_writing;
             let room = if may_publish { self.outbound.room() } else { 0 };
             alarm.set(link, self.due_at(may_publish), now);
             self.charge_inbound();
             may_read = self.may_read() && !self.is_short_of_memory();
             self.frames.buffer.reserve(READ_BYTES);
+
             tokio::select! {
                 biased;
                 () = &mut tick => {
@@ -227,6 +233,7 @@ impl<'a> Connection<'a> {
                 // not count as overdue.
                 () = alarm.ring() => self.wake(may_read)?,
             }
+
             turns = (turns + 1) % TURNS_MAX;
             if turns == 0 {
                 // A steady flow would otherwise starve the alarm.
@@ -284,6 +291,7 @@ impl<'a> Connection<'a> {
         let Some(topic) = &self.link.remote.spec.state_topic else {
             return Ok(());
         };
+
         let qos = self.terms.qos.min(QoS::AtLeastOnce);
         self.outbound.awaits_state = qos != QoS::AtMostOnce;
         let publish = PublishOut {
@@ -299,6 +307,7 @@ impl<'a> Connection<'a> {
             payload: &Bytes::from_static(b"1"),
         };
         let encoded = publish.encode(&self.terms.peer, &mut self.answers);
+
         // The answer to this ping frees the place of a publish that the remote has discarded.
         self.ping();
         encoded.map_err(|error| Failure::blocked(format!("--state-topic: {error}")))
@@ -321,6 +330,7 @@ impl<'a> Connection<'a> {
         if self.is_writing {
             return;
         }
+
         if !self.answers.is_empty() {
             self.out = self.answers.split();
         } else if self.is_set_up && self.outbound.publish_at().is_some_and(|at| at <= now) {

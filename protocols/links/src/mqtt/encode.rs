@@ -72,6 +72,7 @@ impl<'a> Encoder<'a> {
         if message.has_expired(time) {
             return Err(Skip::Expired);
         }
+
         let name = rename(
             &message.topic,
             &remote.spec.local_prefix,
@@ -80,6 +81,7 @@ impl<'a> Encoder<'a> {
         if !topic::is_safe_name(&name) {
             return Err(Skip::Invalid);
         }
+
         let keeps_expiry = self.dropped & PropertyId::MessageExpiryInterval.bit() == 0;
         let plain = PublishOut {
             dup: false,
@@ -93,6 +95,7 @@ impl<'a> Encoder<'a> {
             properties: &self.properties(message)?,
             payload: &message.payload,
         };
+
         if let Some((alias, definition)) = self.aliases.of(&name, remote.env.now()) {
             let aliased = PublishOut {
                 topic: if definition.is_some() { &name } else { "" },
@@ -103,6 +106,7 @@ impl<'a> Encoder<'a> {
                 return Ok(definition);
             }
         }
+
         let encoded = plain.encode(&terms.peer, out);
         encoded.map(|()| None).map_err(|_| Skip::TooLarge)
     }
@@ -111,14 +115,17 @@ impl<'a> Encoder<'a> {
         if !self.terms.peer.version.is_v5() {
             return Ok(Vec::new());
         }
+
         let mut user = &message.properties.user[..];
         let mark = (self.link.marker).mark(Way::Out, &message.topic, &[], &message.payload);
         if mark.in_properties(user) == Passed::SameWay {
             return Err(Skip::Loop);
         }
+
         if self.dropped & PropertyId::UserProperty.bit() != 0 {
             user = &[];
         }
+
         // A message that arrived by another link keeps the original timestamp.
         let adds_time = self.adds_time && !user.iter().any(|(name, _)| name == ORIGIN_TIME);
         let time = message.timestamp_ms.to_string();
@@ -132,6 +139,7 @@ impl<'a> Encoder<'a> {
             let written = added.user(name.as_bytes(), value.as_bytes());
             written.map_err(|_| Skip::Invalid)?;
         }
+
         let kept = properties_down(&message.properties).without(self.dropped);
         Ok([&kept.raw()[..], &added.finish().raw()[..]].concat())
     }

@@ -77,6 +77,7 @@ impl Frames {
         let discarded = self.discard.min(self.buffer.len());
         self.buffer.advance(discarded);
         self.discard -= discarded;
+
         let Some((&first, rest)) = self.buffer.split_first() else {
             return Ok(None);
         };
@@ -85,6 +86,7 @@ impl Frames {
         };
         let frame_bytes = 1 + length_bytes + body_bytes as usize;
         let is_publish = first >> 4 == PUBLISH;
+
         if !is_publish && frame_bytes > CONTROL_BYTES_MAX {
             return Err(DecodeError::protocol("packet is too large"));
         }
@@ -100,6 +102,7 @@ impl Frames {
                 }
             };
         }
+
         let Some(frame) = frame::split(&mut self.buffer, u32::MAX)? else {
             return Ok(None);
         };

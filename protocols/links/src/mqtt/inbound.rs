@@ -101,6 +101,7 @@ impl Arrival {
         let (Content::Message(publish), spec) = (&mut self.content, &link.remote.spec) else {
             return;
         };
+
         // The remote's session may have subscriptions that the link does not.
         let is_wanted = filters
             .iter()
@@ -110,6 +111,7 @@ impl Arrival {
             self.content = Content::Skipped(Skip::Invalid, std::mem::take(&mut publish.topic));
             return;
         }
+
         if version(spec).is_v5() {
             let mark = link.marker.mark(Way::In, &local, &[], &publish.payload);
             let user = &mut publish.properties.user;
@@ -124,6 +126,7 @@ impl Arrival {
                 user.push((MARK_PROPERTY.to_owned(), mark.as_str().to_owned()));
             }
         }
+
         publish.topic = local;
     }
 }
@@ -233,6 +236,7 @@ pub(super) async fn append(
             publishes.extend(arrival.restore.as_deref().map(|restore| (index, restore)));
         }
     }
+
     for (index, publish) in publishes {
         let publisher = link.broker.mqtt().publisher();
         sender.empty_is_tombstone = batch[index].has_lost_retain;
@@ -247,6 +251,7 @@ pub(super) async fn append(
             }
         }
     }
+
     for (index, ticket) in tickets {
         if let Err(error) = ticket.stored().await
             && failed.as_ref().is_none_or(|(first, _)| index < *first)
@@ -254,6 +259,7 @@ pub(super) async fn append(
             failed = Some((index, error));
         }
     }
+
     failed.map_or((batch.len(), None), |(index, error)| (index, Some(error)))
 }
 

@@ -114,6 +114,7 @@ impl Lanes {
             }
             (Lane::Link | Lane::Retained, None) => Lane::Link,
         };
+
         let has_rate_limit = self
             .retry_passed_at
             .is_some_and(|at| now < at + RETRY_COUNTS_FOR);

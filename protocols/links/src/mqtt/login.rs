@@ -105,6 +105,7 @@ pub(super) fn explain(reason: ReasonCode, properties: &Properties) -> String {
         ReasonCode::MESSAGE_RATE_TOO_HIGH | ReasonCode::QUOTA_EXCEEDED => "quota exceeded",
         _ => "reason code",
     };
+
     let own = properties.text(PropertyId::ReasonString);
     let own = own.map(|text| format!(": {text}")).unwrap_or_default();
     format!("{words} (0x{:02X}){own}", reason.0)
@@ -143,6 +144,7 @@ impl<'a> Login<'a> {
         // In 3.1.1 only the bridge bit keeps the remote from sending the link's own messages back.
         let mut is_bridge = is_v3_inbound && !spec.no_bridge_bit;
         let mut greeted = self.greet(address, is_bridge).await?;
+
         let is_bit_rejected = match &mut greeted.2 {
             Ok(connack) => is_bridge && connack.reason == UNKNOWN_LEVEL,
             // A close may be a fault of the line, and the session would then have no echoes to expect.
@@ -157,6 +159,7 @@ impl<'a> Login<'a> {
             is_bridge = false;
             greeted = self.greet(address, is_bridge).await?;
         }
+
         let (stream, frames, connack) = greeted;
         let has_echoes = is_v3_inbound && !is_bridge && is_two_way(spec);
         Ok(Session {
@@ -205,6 +208,7 @@ impl<'a> Login<'a> {
                 spec.max_inflight.unwrap_or(INFLIGHT),
             );
         }
+
         let text = |text: &str| Utf8Str::copy_from(text).map_err(Failure::blocked);
         let state_topic = spec.state_topic.as_deref().filter(|_| self.link.is_some());
         let will = state_topic.map(|topic| {
@@ -216,6 +220,7 @@ impl<'a> Login<'a> {
                 properties: Properties::EMPTY,
             })
         });
+
         let connect = Connect {
             version: version(spec),
             is_bridge,
@@ -227,6 +232,7 @@ impl<'a> Login<'a> {
             password: password.map(Bytes::from),
             properties: properties.finish(),
         };
+
         let mut bytes = BytesMut::new();
         client::encode_connect(&connect, &mut bytes).map_err(Failure::blocked)?;
         Ok(bytes)
@@ -257,6 +263,7 @@ pub(super) fn terms(
             _ => Failure::retry(text),
         });
     }
+
     let qos_max = granted
         .byte(PropertyId::MaximumQos)
         .and_then(QoS::from_bits);
@@ -339,6 +346,7 @@ pub(crate) async fn probe(
     if !session.terms.session_present {
         on_new_session();
     }
+
     let stream = &mut session.stream;
     let mut bytes = BytesMut::new();
     let is_new = |filter: &String| !(session.terms.session_present && known.contains(filter));
@@ -348,6 +356,7 @@ pub(crate) async fn probe(
         .collect();
     let mut requests = Requests::send(&remote.spec, &filters, &mut bytes)?;
     send(stream, &bytes.split()).await?;
+
     while !requests.is_empty() {
         match receive(stream, &mut session.frames).await? {
             Incoming::Packet(ServerPacket::SubAck(suback)) => {
@@ -361,6 +370,7 @@ pub(crate) async fn probe(
             _ => {}
         }
     }
+
     let disconnect = Disconnect::new(ReasonCode::SUCCESS);
     client::encode_disconnect(&disconnect, version(&remote.spec), &mut bytes).map_err(lost)?;
     send(stream, &bytes).await

@@ -84,11 +84,13 @@ async fn serve(
             }
         }
     };
+
     link.remote.note_login(session.place);
     let address = &link.remote.hosts[session.place];
     link.note_session(address, session.terms.session_present);
     link.note_session_expiry(session.terms.session_expiry_s);
     Box::pin(link.outbox.freshness.note_login(link.feeds.ends())).await;
+
     let (arrived, arrivals) = mpsc::channel(inbound::QUEUE_MAX);
     let (stored, receipts) = mpsc::channel(inbound::QUEUE_MAX);
     let contests = Contests::default();
@@ -99,6 +101,7 @@ async fn serve(
         failure = inbound::store(link, &contests, arrivals, stored) => Err(failure),
         session = returned, if is_at_standby => Ok(session),
     };
+
     connection.finish().await;
     ended
 }

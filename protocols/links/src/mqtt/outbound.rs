@@ -109,6 +109,7 @@ impl<'a> Outbound<'a> {
                 releasing += 1;
             }
         }
+
         Self {
             link,
             terms,
@@ -189,6 +190,7 @@ impl<'a> Outbound<'a> {
                 self.skip(&record, why);
                 continue;
             }
+
             let packet_id = PacketId::new(id).filter(|_| self.terms.qos != QoS::AtMostOnce);
             let before = out.len();
             let alias = match self.encoder.encode(message, packet_id, &time, out) {
@@ -203,6 +205,7 @@ impl<'a> Outbound<'a> {
                     continue;
                 }
             };
+
             on_sent(message);
             let sample = self.window.lanes.throttle(attempt.lane).send(now);
             if packet_id.is_none() {
@@ -211,6 +214,7 @@ impl<'a> Outbound<'a> {
                 self.unwritten_since = now;
                 continue;
             }
+
             let is_exact = self.terms.qos == QoS::ExactlyOnce;
             self.flights.add(Flight {
                 id,
@@ -351,6 +355,7 @@ impl<'a> Outbound<'a> {
             }
             return Ok(());
         };
+
         let is_accepted = !ack.reason.is_error();
         if let Some(definition) = flight.alias.filter(|_| is_accepted) {
             self.encoder.aliases.confirm(definition);
@@ -361,6 +366,7 @@ impl<'a> Outbound<'a> {
             self.flights.add(Flight { awaits, ..flight });
             return Ok(());
         }
+
         let Some(record) = self.window.record_of(flight.attempt) else {
             return Ok(());
         };
@@ -368,6 +374,7 @@ impl<'a> Outbound<'a> {
             self.accept(&record);
             return Ok(());
         }
+
         let how = format!("rejected it: {}", explain(ack.reason, &ack.properties));
         if let Some(why) = is_final(ack.reason) {
             self.give_up(&record, why, &how);
@@ -432,6 +439,7 @@ impl<'a> Outbound<'a> {
                 });
             }
         }
+
         if self.flights.needs_reconnect() {
             return Err(lost("the remote does not acknowledge messages"));
         }
@@ -446,15 +454,18 @@ impl<'a> Outbound<'a> {
             let now = self.now();
             newest.inspect(|sample| self.window.lanes.slow_all(*sample, now));
         }
+
         // These codes are about the remote's own state, or another client.
         if reason.is_some_and(|code| matches!(code.0, 0x89 | 0x8B | 0x8D | 0x8E | 0x9C | 0x9D)) {
             return failure;
         }
+
         let first = self.in_flight().min_by_key(|record| record.sequence);
         let last = self.in_flight().map(|record| record.sequence).max();
         let Some((first, last)) = first.zip(last) else {
             return failure;
         };
+
         let (suspect, closes) = self.closes.suspect;
         let closes = if suspect == first.sequence {
             closes.saturating_add(1)
@@ -462,6 +473,7 @@ impl<'a> Outbound<'a> {
             1
         };
         self.closes.suspect = (first.sequence, closes);
+
         if !self.is_single() {
             let names_message =
                 |code| code == ReasonCode::NOT_AUTHORIZED || is_final(code).is_some();
@@ -470,6 +482,7 @@ impl<'a> Outbound<'a> {
             }
             return failure;
         }
+
         let how = format!("does not take it: {}", failure.reason);
         if let Some(why) = reason.and_then(is_final) {
             self.give_up(&first, why, &how);

@@ -76,21 +76,25 @@ impl SiteValues {
         if self.0.is_empty() {
             return Ok(None);
         }
+
         let mut conflicts = link.conflicts.lock().await;
         conflicts.forget_sent(link);
         self.0
             .retain(|topic, (source, _)| !conflicts.has_restored(topic, source));
+
         let mut suspects = Box::pin(self.suspects(link, LinkView::knows_inbound_retained)).await?;
         if !suspects.is_empty() {
             // A later message of QoS 0 from the site may have replaced the link's.
             suspects = Box::pin(self.suspects(link, LinkView::knows_retained)).await?;
         }
         Box::pin(read_later_records(link, &mut suspects)).await?;
+
         let replaced = suspects
             .values()
             .filter(|suspect| suspect.is_replaced(link));
         let values = replaced.map(|suspect| &*suspect.value).collect();
         Box::pin(store_again(link, values)).await?;
+
         for (topic, Suspect { source, .. }) in suspects {
             conflicts.note_restored(topic, source.partition, source.offset);
         }
@@ -108,11 +112,13 @@ impl SiteValues {
         if self.0.is_empty() {
             return Ok(suspects);
         }
+
         let view = view_of(link, self.0.keys());
         let partitions = self.0.values().map(|(source, _)| source.partition);
         if !join(&view, partitions.collect()).await {
             return Err(Failure::retry("the retained messages are not known yet"));
         }
+
         for (topic, (source, value)) in &self.0 {
             let latest = view.latest_retained(topic).await;
             let indexed = match latest.map_err(|error| Failure::retry(error.to_string()))? {
@@ -165,14 +171,17 @@ async fn read_later_records(
     let mut starts: Vec<Source> = sources.collect();
     starts.sort_unstable_by_key(|source| (source.partition, source.offset));
     starts.dedup_by_key(|source| source.partition);
+
     for mut from in starts {
         let Some(topic) = image.topic_by_id(from.partition.topic) else {
             continue;
         };
+
         let unreadable = |_| Failure::retry(format!("failed to read topic {}", topic.name));
         let reader = selection.node.reader(from.partition);
         let reader = reader.map_err(drop).map_err(unreadable)?;
         let end = reader.ends().stable_end;
+
         while from.offset < end {
             let read = Read {
                 from: from.offset,
@@ -185,6 +194,7 @@ async fn read_later_records(
                 Some(labels) => reader.read_matching(labels, read, isolation).await,
                 None => reader.read_isolated(read, isolation).await,
             };
+
             from.offset = match found {
                 Ok(chunk) if chunk.next > from.offset => {
                     let until = chunk.next.min(end);
@@ -240,6 +250,7 @@ async fn store_again(link: &Running, values: Vec<&Message>) -> Result<(), Failur
         let content = Content::Message(publish);
         arrivals.push(Arrival::new(codec::QoS::AtLeastOnce, None, content, 0));
     }
+
     let mut next = 0;
     while next < arrivals.len() {
         let guard = link.admit_appends().await?;
@@ -247,6 +258,7 @@ async fn store_again(link: &Running, values: Vec<&Message>) -> Result<(), Failur
         if count > 0 {
             tracing::info!(link = %link.name, count, "link stored values again that the remote's messages had replaced");
         }
+
         next += count;
         match error {
             None => {}

@@ -154,6 +154,7 @@ impl<'a> Subscriptions<'a> {
         }
         known.retain(|_, _| terms.session_present);
         link.set_subscribed(known.clone());
+
         let mut missing = Vec::new();
         for (filter, qos) in &wanted {
             // Each SUBSCRIBE of 3.1.1 brings the retained messages again.
@@ -165,6 +166,7 @@ impl<'a> Subscriptions<'a> {
             };
             missing.push((filter.clone(), retained));
         }
+
         let live_until = link.feeds.refill.live_until();
         if *self.closes >= CLOSES_MAX && !missing.is_empty() && !link.remote.spec.out.is_empty() {
             let text = "the remote closes the connection at the subscriptions of --in";
@@ -175,6 +177,7 @@ impl<'a> Subscriptions<'a> {
         } else {
             self.requests = Requests::send(&link.remote.spec, &missing, out)?;
         }
+
         known.retain(|filter, _| !wanted.contains_key(filter));
         let gone = known.keys().map(|filter| topic_filter(filter));
         let gone = gone.collect::<Result<Vec<_>, _>>()?;
@@ -187,6 +190,7 @@ impl<'a> Subscriptions<'a> {
             client::encode_unsubscribe(&unsubscribe, version, out).map_err(lost)?;
             self.unsubscribing += 1;
         }
+
         self.note_change();
         Ok(())
     }

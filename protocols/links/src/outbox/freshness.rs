@@ -61,6 +61,7 @@ impl Freshness {
         let partitions = ends.keys().copied().collect();
         let wall_ms = self.selection.node.env().wall_ms();
         *self.login.lock() = Login { wall_ms, ends };
+
         let may_skip = self.age_ms_max.is_some() || !self.live.is_empty() || self.is_qos_0_live;
         if let Some(view) = self.selection.view.as_ref().filter(|_| may_skip) {
             // After a failure, some replaced values are sent before their replacements.
@@ -84,6 +85,7 @@ impl Freshness {
         let Body::Message(message) = &record.body else {
             return too_old;
         };
+
         let is_missed = self.is_live(message) && self.precedes_login(record);
         let why = is_missed.then_some(Skip::NotConnected).or(too_old)?;
         let source = &record.source;

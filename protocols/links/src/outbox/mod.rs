@@ -171,6 +171,7 @@ impl Outbox {
         if queue.untaken_bytes > 0 {
             self.selection.check()?;
         }
+
         while queue.untaken_bytes > 0
             && taken.len() < max
             && bytes < TAKE_BYTES
@@ -181,6 +182,7 @@ impl Outbox {
             queue.step();
             let Some(record) = record else { continue };
             queue.untaken_bytes -= record.body.queued_bytes();
+
             if let Some(why) = self.freshness.staleness(&record) {
                 queue.settle(record.sequence, Some(why));
                 continue;
@@ -196,12 +198,14 @@ impl Outbox {
                 queue.park(record, None);
                 continue;
             }
+
             bytes += record.body.queued_bytes();
             queue.ready_at = self
                 .rates
                 .after(queue.ready_at, record.body.content_bytes(), now);
             taken.push(record);
         }
+
         Ok(taken)
     }
 

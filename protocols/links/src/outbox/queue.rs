@@ -147,6 +147,7 @@ impl Queue {
             body,
             set_aside_as: None,
         };
+
         let (progress, record) = match item {
             Item::Record(source, timestamp_ms, body) => {
                 let progress = Progress::Log(source.partition, source.offset.next());
@@ -180,6 +181,7 @@ impl Queue {
                 return self.add(progress, Outcome::Nothing);
             }
         };
+
         self.open += 1;
         self.open_bytes += record.body.queued_bytes();
         self.untaken_bytes += record.body.queued_bytes();
@@ -343,10 +345,12 @@ impl Queue {
             ended.outcome.count_skip(counters);
         }
         counters.sent.inc_by(std::mem::take(&mut self.uncounted));
+
         let ended = self.entries.len().saturating_sub(self.open as usize);
         if ended.min(self.added) >= THIN_AFTER {
             self.drop_ended(counters);
         }
+
         self.first = self
             .entries
             .front()

@@ -36,6 +36,7 @@ impl TlsClient {
         if roots.is_empty() {
             return Err(Failure::blocked("no CA certificate is usable; check --ca"));
         }
+
         #[expect(
             deprecated,
             reason = "ring has no post-quantum key exchange, which we forgo"
@@ -88,6 +89,7 @@ impl TlsClient {
                 }
             }
         };
+
         let Some(rustls::Error::InvalidCertificate(why)) =
             error.get_ref().and_then(|cause| cause.downcast_ref())
         else {

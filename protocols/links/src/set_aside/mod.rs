@@ -165,10 +165,12 @@ impl SetAside {
         if !may_have_any || !self.store.exists() {
             return Ok(());
         }
+
         // An earlier run's appends that are still in flight are stored before this tombstone, or
         // never.
         let guard = self.ownership.guard()?;
         self.store.delete(guard.as_ref(), &[self.key(0)]).await?;
+
         let found = self.store.read_all(|key, offset, value| {
             let (record, reason) = records::decode(key.number, value)?;
             let stored = Stored {
@@ -196,6 +198,7 @@ impl SetAside {
                 }
             }
         }
+
         self.store.delete(guard.as_ref(), &obsolete).await?;
         self.outbox.hold(index.keys());
         *self.index.lock() = index;
@@ -235,6 +238,7 @@ impl SetAside {
                 Retry::Withdrawn => {}
             }
         }
+
         let keys: Vec<_> = retries
             .ended
             .iter()
@@ -242,6 +246,7 @@ impl SetAside {
             .collect();
         let guard = self.ownership.guard()?;
         self.store.delete(guard.as_ref(), &keys).await?;
+
         let mut index = self.index.lock();
         for (key, number) in retries.ended.drain(..) {
             index.remove(&key, number);
@@ -259,6 +264,7 @@ impl SetAside {
             let index = self.index.lock();
             (index.bytes, index.last_number)
         };
+
         let mut batch = Vec::new();
         let mut obstacle = None;
         for (number, (record, reason)) in (last_number + 1..).zip(self.outbox.parked()) {
@@ -274,6 +280,7 @@ impl SetAside {
         if batch.is_empty() {
             return Ok(obstacle);
         }
+
         let values: Vec<_> = (batch.iter())
             .map(|(number, value, ..)| (self.key(*number), Some(value.clone())))
             .collect();
@@ -282,6 +289,7 @@ impl SetAside {
             .store
             .append(guard.as_ref(), values.into_iter())
             .await?;
+
         let mut index = self.index.lock();
         for (place, (number, value, record, reason)) in (0..).zip(&batch) {
             let key = record.order_key();
@@ -295,6 +303,7 @@ impl SetAside {
             };
             index.add(&key, reason, stored);
         }
+
         self.outbox.pass_parked(batch.iter().map(|entry| &*entry.2));
         Ok(obstacle)
     }
@@ -305,6 +314,7 @@ impl SetAside {
         let Some((key, first)) = self.index.lock().first_retried() else {
             return Ok(());
         };
+
         let mut found = Vec::new();
         let mut visit = |stored: Key, offset: Offset, value: Option<&[u8]>| {
             let value = value.filter(|_| stored.link_id == self.link.id);
@@ -319,11 +329,13 @@ impl SetAside {
             let index = self.index.lock();
             index.is_retried(&record.order_key(), number, *offset)
         });
+
         let mut values = SiteValues::default();
         for (_, record) in &found {
             values.add(link, &record.source, &record.body);
         }
         let _two_way = Box::pin(values.reclaim(link)).await?;
+
         let index = self.index.lock();
         if found
             .first()
@@ -374,6 +386,7 @@ impl SetAside {
         let retries = &mut *self.retries.lock().await;
         self.outbox.withdraw(key);
         self.delete_ended(retries).await?;
+
         let numbers: Vec<u64> = {
             let index = self.index.lock();
             index
@@ -388,6 +401,7 @@ impl SetAside {
                 .skip(Skip::Operator, numbers.len() as u64, &name);
             self.index.lock().retried.insert(key.to_owned());
         }
+
         let ended = numbers.iter().map(|number| (key.to_owned(), *number));
         retries.ended.extend(ended);
         self.outbox.set_aside_work.notify_one();

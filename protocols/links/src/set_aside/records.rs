@@ -52,6 +52,7 @@ pub(super) fn encode(record: &Outgoing, reason: &str) -> Bytes {
     writer.text(reason).text(&source.topic);
     writer.partition(source.partition).offset(source.offset);
     writer.i64(record.timestamp_ms);
+
     match &record.body {
         Body::Message(message) => {
             writer.u8(0).text(&message.topic);
@@ -69,6 +70,7 @@ pub(super) fn encode(record: &Outgoing, reason: &str) -> Bytes {
             writer.bytes(record.encoded.bytes());
         }
     }
+
     writer.finish()
 }
 
@@ -83,6 +85,7 @@ pub(super) fn decode(number: u64, value: &[u8]) -> Option<(Outgoing, &str)> {
         offset: reader.offset()?,
     };
     let timestamp_ms = reader.i64()?;
+
     let body = match reader.u8()? {
         0 => {
             let topic = reader.text()?.to_owned();
@@ -98,6 +101,7 @@ pub(super) fn decode(number: u64, value: &[u8]) -> Option<(Outgoing, &str)> {
         }),
         _ => return None,
     };
+
     let record = Outgoing {
         sequence: 0,
         source,

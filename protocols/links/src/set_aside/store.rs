@@ -69,6 +69,7 @@ impl Store {
                 )));
             }
         }
+
         let topic = self.topic()?;
         let id = topic.partition_id(topic.partition_of(self.link.as_bytes()));
         let writer = self.node.queued_writer(id).map_err(failed)?;

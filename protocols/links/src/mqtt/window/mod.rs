@@ -267,12 +267,14 @@ impl<'a> Window<'a> {
         let Some((order, failed)) = order.zip(self.entries.get_mut(&record.sequence)) else {
             return false;
         };
+
         let answers = &mut self.answers;
         let then = failed.answers_then;
         let is_singled_out =
             then.link_accepted < answers.link_accepted && then.link_failed == answers.link_failed;
         self.lanes
             .fail(failed.kind(&topic), is_singled_out, sample, now);
+
         failed.failures += 1;
         if is_singled_out {
             failed.singled_out += 1;
@@ -290,6 +292,7 @@ impl<'a> Window<'a> {
         failed.answers_then = *answers;
         let is_rejected =
             failed.singled_out >= SINGLED_OUT_MAX || failed.overtaken >= OVERTAKEN_MAX;
+
         order.is_resting = failed.failures > 1;
         let goes_alone = order.is_resting || order.blocker == Some(record.sequence);
         order.blocker = goes_alone.then_some(record.sequence);
@@ -298,6 +301,7 @@ impl<'a> Window<'a> {
             self.resting
                 .insert((now + rest.min(REST_MAX), record.sequence));
         }
+
         let place = order
             .sequences
             .partition_point(|sequence| *sequence < record.sequence);
@@ -307,6 +311,7 @@ impl<'a> Window<'a> {
             }
         }
         order.sent = place;
+
         self.schedule(&topic);
         is_rejected
     }
