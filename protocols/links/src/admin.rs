@@ -178,7 +178,10 @@ impl Links {
         {
             status.last_error =
                 Some("a message was rejected; you may not describe its topic".to_owned());
-            status.blocked_record = (status.blocked_record.as_ref()).map(|_| "(hidden)".to_owned());
+            status.blocked_record = status
+                .blocked_record
+                .as_ref()
+                .map(|_| "(hidden)".to_owned());
         }
 
         let rights = self.0.node.rights(caller);
@@ -312,8 +315,10 @@ impl Links {
 
             let changed = remote_starts::note_of_change(&link.spec, &old.spec);
             let prefix = spec::note_of_prefix(&link.spec);
-            let notes = [remote_starts::note(&link, Some(&*old)), changed, prefix];
-            let notes = notes.into_iter().flatten().collect();
+            let notes = [remote_starts::note(&link, Some(&*old)), changed, prefix]
+                .into_iter()
+                .flatten()
+                .collect();
             Ok(self.info(name, link, notes).await)
         })
     }
@@ -467,13 +472,15 @@ impl Links {
             mqtt.created_topics_disk_percent
         );
 
-        let topics = selection.partitions(&image).into_iter();
-        let kept = topics.map(|(_, topic, _)| (node.topic_config(topic).retention_ms, topic));
-        let limited = kept.filter(|(ms, topic)| {
-            let is_usual =
-                topic.origin == TopicOrigin::Mqtt && *ms == mqtt.created_topic_retention_ms;
-            *ms >= 0 && !is_usual
-        });
+        let limited = selection
+            .partitions(&image)
+            .into_iter()
+            .map(|(_, topic, _)| (node.topic_config(topic).retention_ms, topic))
+            .filter(|(ms, topic)| {
+                let is_usual =
+                    topic.origin == TopicOrigin::Mqtt && *ms == mqtt.created_topic_retention_ms;
+                *ms >= 0 && !is_usual
+            });
         if let Some((ms, topic)) = limited.min_by_key(|(ms, _)| *ms) {
             note += &format!("; {} keeps them for {}", topic.name, span(ms));
         }
@@ -540,8 +547,8 @@ impl Links {
 
         let requests = asked
             .into_iter()
-            .map(|(node, all)| (node, Request::Status(all)));
-        let requests = requests.collect();
+            .map(|(node, all)| (node, Request::Status(all)))
+            .collect();
         let mut known = BTreeMap::new();
         for (_, answer) in self.0.calls.ask_each(requests).await.answered {
             if let Answer::Status(all) = answer {

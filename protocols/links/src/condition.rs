@@ -106,7 +106,11 @@ impl StallWatch {
     }
 
     fn stalled_for(&self, now: Duration) -> Option<Duration> {
-        let (_, since) = self.waiting.filter(|_| now >= self.excused_until)?;
+        if now < self.excused_until {
+            return None;
+        }
+
+        let (_, since) = self.waiting?;
         Some(now.saturating_sub(since)).filter(|waited| *waited >= STALLED_AFTER)
     }
 }
@@ -136,7 +140,11 @@ impl Condition {
 
     /// Returns the time without a working connection, once that time counts as a fault.
     pub(crate) fn down_for(&self, now: Duration) -> Option<Duration> {
-        let since = self.down_since.filter(|_| self.connected.is_none())?;
+        if self.connected.is_some() {
+            return None;
+        }
+
+        let since = self.down_since?;
         Some(now.saturating_sub(since)).filter(|down| *down >= DOWN_AFTER)
     }
 

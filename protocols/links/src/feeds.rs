@@ -267,7 +267,7 @@ impl Feeds {
             };
             drop(image);
 
-            let refill_at = self.refill.due_at().filter(|_| has_room);
+            let refill_at = if has_room { self.refill.due_at() } else { None };
             if refill_at.is_some_and(|at| at <= node.env().now()) {
                 continue;
             }
@@ -465,10 +465,14 @@ impl Feeds {
             end,
         };
 
-        let view = self.selection.view.as_ref();
-        let view = view.filter(|_| end.0 - offset.0 >= INDEXED_FROM_RECORDS);
+        let labels = match &self.selection.view {
+            Some(view) if end.0 - offset.0 >= INDEXED_FROM_RECORDS => image
+                .topic_by_id(id.topic)
+                .and_then(|topic| view.labels(topic)),
+            _ => None,
+        };
         let isolation = Isolation::ReadCommitted;
-        let found = match view.and_then(|view| view.labels(image.topic_by_id(id.topic)?)) {
+        let found = match labels {
             Some(labels) => reader.read_matching(labels, read, isolation).await,
             None => reader.read_isolated(read, isolation).await,
         };
@@ -519,12 +523,12 @@ impl Feeds {
         let Some(feed) = state.feeds.get_mut(&id) else {
             return;
         };
-        match decoded.filter(|_| reclaimed.is_ok()) {
-            Some((items, next)) => {
+        match decoded {
+            Some((items, next)) if reclaimed.is_ok() => {
                 state.follower.seek(id, next);
                 link.outbox.push(items);
             }
-            None => {
+            _ => {
                 // The replica may have been replaced.
                 feed.drop_reader();
                 let until = self.selection.node.env().now() + RETRY_PAUSE;

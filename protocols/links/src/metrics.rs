@@ -242,9 +242,12 @@ impl Counters {
 
     /// Returns the number of skipped records for each reason that has occurred.
     pub(crate) fn skipped(&self) -> BTreeMap<String, u64> {
-        let all = Skip::LABELS.iter().zip(&self.skipped);
-        let all = all.map(|(reason, counter)| ((*reason).to_owned(), counter.get()));
-        all.filter(|(_, count)| *count > 0).collect()
+        Skip::LABELS
+            .iter()
+            .zip(&self.skipped)
+            .map(|(reason, counter)| ((*reason).to_owned(), counter.get()))
+            .filter(|(_, count)| *count > 0)
+            .collect()
     }
 
     /// Returns a count that rises whenever the link copies a record.

@@ -114,9 +114,13 @@ pub(crate) fn may_delete(payload: &[u8], properties: &MessageProperties) -> bool
 
 /// Removes the link's inbound mark, with which the link would take the remote's copy for a loop.
 fn unmarked(selection: &Selection, message: &Message) -> Arc<Message> {
-    let mark = (selection.marker).mark(Way::In, &message.topic, &[], &message.payload);
+    let mark = selection
+        .marker
+        .mark(Way::In, &message.topic, &[], &message.payload);
     let mut properties = message.properties.clone();
-    (properties.user).retain(|(name, value)| name != MARK_PROPERTY || value != mark.as_str());
+    properties
+        .user
+        .retain(|(name, value)| name != MARK_PROPERTY || value != mark.as_str());
     Arc::new(Message::new(
         message.topic.clone(),
         message.payload.clone(),
@@ -258,9 +262,12 @@ impl RefillState {
         let has_changed = self.missed_bytes != before;
 
         while self.missed_bytes > MISSED_BYTES_MAX {
-            let lists = self.copies.missed.iter_mut();
-            let others = lists.filter(|(other, _)| Some(**other) != self.copies.address);
-            let longest = others.max_by_key(|(_, topics)| topics.as_ref().map(BTreeSet::len));
+            let longest = self
+                .copies
+                .missed
+                .iter_mut()
+                .filter(|(other, _)| Some(**other) != self.copies.address)
+                .max_by_key(|(_, topics)| topics.as_ref().map(BTreeSet::len));
             if longest.and_then(|(_, topics)| topics.take()).is_none() {
                 break;
             }
@@ -285,8 +292,10 @@ impl Refill {
             let remote = &spec.remote_prefix;
             murmur2(format!("{local}\0{remote}\0{filter}").as_bytes()).cast_unsigned()
         };
-        let filters = view.map(LinkView::filters).unwrap_or_default().iter();
-        let filters: Vec<_> = filters
+        let filters: Vec<_> = view
+            .map(LinkView::filters)
+            .unwrap_or_default()
+            .iter()
             .map(|filter| (filter.clone(), hash(filter)))
             .collect();
         let all: BTreeSet<u32> = filters.iter().map(|(_, hash)| *hash).collect();

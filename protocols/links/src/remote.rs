@@ -116,8 +116,10 @@ impl Remote {
         let unresolved = |why: &dyn std::fmt::Display| {
             Failure::retry(format!("failed to resolve the name {address}: {why}"))
         };
-        let all = net.resolve(address).await;
-        let all = all.map_err(|error| unresolved(&error))?;
+        let all = net
+            .resolve(address)
+            .await
+            .map_err(|error| unresolved(&error))?;
         let Some((last, others)) = all.split_last() else {
             return Err(unresolved(&"it has no address"));
         };
@@ -167,9 +169,11 @@ impl Remote {
         let fs = self.env.fs.clone();
         let name = path.display().to_string();
         let read = move || fs.read(&path, FILE_BYTES_MAX);
-        let read = self.env.blocking("link secret", read).await;
-        let read = read.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()));
-        read.map_err(|error| Failure::blocked(format!("failed to read {name}: {error}")))
+        self.env
+            .blocking("link secret", read)
+            .await
+            .unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
+            .map_err(|error| Failure::blocked(format!("failed to read {name}: {error}")))
     }
 
     /// Reads the certificates of a PEM file. No error quotes the file's content.
@@ -187,8 +191,7 @@ impl Remote {
         };
 
         let chain = self.certificates(cert).await?;
-        let der = PrivateKeyDer::from_pem_slice(&self.secret(key).await?);
-        let der = der.map_err(|_| {
+        let der = PrivateKeyDer::from_pem_slice(&self.secret(key).await?).map_err(|_| {
             Failure::blocked(format!("{key} holds no unencrypted private key in PEM"))
         })?;
         Ok(Some((chain, der)))

@@ -296,8 +296,13 @@ impl Running {
         let stalled_seconds = condition
             .stalled_for(self.remote.env.now())
             .map(|waited| waited.as_secs());
-        let stall = stalled_seconds.filter(|_| state == State::Stalled);
-        let stall = stall.map(|seconds| format!("the link has made no progress for {seconds} s"));
+        let stall = match stalled_seconds {
+            Some(seconds) if state == State::Stalled => {
+                Some(format!("the link has made no progress for {seconds} s"))
+            }
+            _ => None,
+        };
+
         let failure = cause.as_ref().or(condition.last_failure.as_ref());
         let reason = failure.map(|failure| failure.reason.clone());
         let record = cause.as_ref().and_then(|cause| cause.record.as_deref());
@@ -355,9 +360,10 @@ impl Running {
             return None;
         };
 
-        let last_failure = condition.last_failure.as_ref();
-        let cause =
-            (cause.as_ref()).or_else(|| last_failure.filter(|_| state == State::Connecting));
+        let cause = match &cause {
+            None if state == State::Connecting => condition.last_failure.as_ref(),
+            _ => cause.as_ref(),
+        };
         Some(match cause.filter(|cause| cause.topic.is_none()) {
             Some(cause) => format!("link {} {trouble}: {}", self.name, cause.reason),
             None => format!("link {} {trouble}", self.name),
@@ -399,8 +405,10 @@ impl Running {
         }
 
         let image = self.broker.image();
-        let sent = self.outbox.checked_sent(&stored.sent);
-        let mut sent = sent.map_err(|violation| self.discard(&violation))?;
+        let mut sent = self
+            .outbox
+            .checked_sent(&stored.sent)
+            .map_err(|violation| self.discard(&violation))?;
         sent.offsets.retain(|id, _| image.partition(*id).is_some());
         let mut backlogs = self.feeds.backlogs();
         self.outbox.add_unsent(&mut backlogs);
@@ -460,7 +468,8 @@ impl Running {
 
     /// Records the expiry of the link's session, which matters only with `--in`.
     pub(crate) fn note_session_expiry(&self, seconds: Option<u32>) {
-        *self.session_expiry_s.lock() = seconds.filter(|_| !self.link.spec.inbound.is_empty());
+        let has_inbound = !self.link.spec.inbound.is_empty();
+        *self.session_expiry_s.lock() = if has_inbound { seconds } else { None };
     }
 
     /// Records that a connection test has found no session of the link. The remote may also have
@@ -494,7 +503,8 @@ impl Running {
     /// Records that the remote denies a part of `--in`. `None` clears the denial.
     pub(crate) fn note_denial(&self, denial: Option<Failure>) {
         let mut condition = self.condition.lock();
-        if let Some(Failure { reason, .. }) = denial.as_ref().filter(|_| denial != condition.denial)
+        if let Some(Failure { reason, .. }) = &denial
+            && denial != condition.denial
         {
             tracing::warn!(link = %self.name, %reason, "link is denied its inbound topics; retrying");
         }

@@ -182,9 +182,12 @@ impl Selection {
 
     /// Whether a local MQTT topic matches `--out`.
     pub(crate) fn sends(&self, name: &str) -> bool {
-        let filters = self.view.as_ref().map(LinkView::filters);
-        let mut filters = filters.unwrap_or_default().iter();
-        filters.any(|filter| mainstem_broker_mapping::topic::matches(filter, name))
+        self.view
+            .as_ref()
+            .map(LinkView::filters)
+            .unwrap_or_default()
+            .iter()
+            .any(|filter| mainstem_broker_mapping::topic::matches(filter, name))
     }
 
     /// Whether a local MQTT topic matches `--in`.

@@ -87,9 +87,13 @@ impl Url {
             return Err("--url takes no login: use --user and --password-file".into());
         }
 
-        let hosts = hosts.strip_suffix('/').unwrap_or(hosts).split(',');
-        let hosts: Option<_> = hosts.map(|host| with_port(host, port)).collect();
-        let hosts = hosts.ok_or("--url needs HOST or HOST:PORT, and commas between several")?;
+        let hosts = hosts
+            .strip_suffix('/')
+            .unwrap_or(hosts)
+            .split(',')
+            .map(|host| with_port(host, port))
+            .collect::<Option<_>>()
+            .ok_or("--url needs HOST or HOST:PORT, and commas between several")?;
         Ok(Self {
             kind,
             has_tls,
@@ -263,7 +267,8 @@ fn check_sizes(spec: &LinkSpec, url: &Url) -> Result<(), String> {
     let prefixes = [&spec.local_prefix, &spec.remote_prefix];
     // An empty filter stands for the single topic that the prefixes name.
     let filters = spec.out.iter().chain(&spec.inbound).chain(&spec.live);
-    let mut texts = (filters.filter(|filter| !filter.is_empty()))
+    let mut texts = filters
+        .filter(|filter| !filter.is_empty())
         .chain(
             spec.alpn
                 .iter()

@@ -153,12 +153,9 @@ impl Supervisor {
         let image = self.broker.image();
         let mut ending = Vec::new();
         for (name, task) in std::mem::take(tasks) {
-            let present = image
-                .links
-                .get(&name)
-                .filter(|link| link.id == task.link.id);
-            let present =
-                present.filter(|_| task.ownership.epoch().is_ok() && self.is_active(&image));
+            let present = image.links.get(&name).filter(|link| {
+                link.id == task.link.id && task.ownership.epoch().is_ok() && self.is_active(&image)
+            });
             match present {
                 Some(link) if link.revision == task.link.revision && !task.stop.is_cancelled() => {
                     tasks.insert(name, task);
@@ -182,8 +179,10 @@ impl Supervisor {
 
     fn begin_missing(self: &Arc<Self>, image: &Image, tasks: &mut BTreeMap<String, LinkTask>) {
         for (name, link) in &image.links {
-            let term = self.store.term(name, None);
-            let Some(since) = term.filter(|_| !tasks.contains_key(name)) else {
+            if tasks.contains_key(name) {
+                continue;
+            }
+            let Some(since) = self.store.term(name, None) else {
                 continue;
             };
 
@@ -206,8 +205,10 @@ impl Supervisor {
     async fn delete_orphans(&self, image: &Image, tasks: &BTreeMap<String, LinkTask>) {
         let node = &self.node;
         for name in self.store.names() {
-            let is_used = image.links.contains_key(&name) || tasks.contains_key(&name);
-            let Some(since) = self.store.term(&name, None).filter(|_| !is_used) else {
+            if image.links.contains_key(&name) || tasks.contains_key(&name) {
+                continue;
+            }
+            let Some(since) = self.store.term(&name, None) else {
                 continue;
             };
 

@@ -253,8 +253,11 @@ impl KafkaTopic {
         accepted(&what, data.error_code, None)?;
 
         let corrupt = |error: &dyn std::fmt::Display| Failure::blocked(format!("{what}: {error}"));
-        let position = self.positions.get_mut(&index);
-        let position = position.ok_or_else(|| Failure::retry("malformed Fetch response"))?;
+        let position = self
+            .positions
+            .get_mut(&index)
+            .ok_or_else(|| Failure::retry("malformed Fetch response"))?;
+
         for fetched in Committed::new(data) {
             let header = match fetched.map_err(|error| corrupt(&error))? {
                 Fetched::Hidden(header) => header,

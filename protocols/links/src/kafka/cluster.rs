@@ -109,11 +109,12 @@ impl Cluster {
 
         let mut leaders = BTreeMap::new();
         for (id, address) in addresses {
-            let connection = Connection::open(remote, &address).await;
-            let connection = connection.map_err(|mut failure| {
-                failure.reason = format!("advertised broker {id}: {}", failure.reason);
-                failure
-            })?;
+            let connection = Connection::open(remote, &address)
+                .await
+                .map_err(|mut failure| {
+                    failure.reason = format!("advertised broker {id}: {}", failure.reason);
+                    failure
+                })?;
             leaders.insert(id, connection);
         }
 
@@ -150,8 +151,10 @@ impl Cluster {
         let has_ids = self.topics.values().all(|topic| topic.id != 0)
             && versions.all(|version| version.is_ok_and(|version| version >= FETCH_IDS_FROM));
 
-        for connection in self.leaders.values_mut().filter(|_| !has_ids) {
-            connection.limit_version::<FetchRequest>(FETCH_IDS_FROM - 1);
+        if !has_ids {
+            for connection in self.leaders.values_mut() {
+                connection.limit_version::<FetchRequest>(FETCH_IDS_FROM - 1);
+            }
         }
         has_ids
     }
@@ -307,9 +310,9 @@ pub(super) fn topics_of(
         let found = metadata
             .topics
             .iter()
-            .find(|topic| topic.name == asked.name);
-        let found = found.filter(|topic| !is_unknown(topic));
-        let found = found.ok_or_else(|| Failure::blocked(format!("{what} does not exist")))?;
+            .find(|topic| topic.name == asked.name)
+            .filter(|topic| !is_unknown(topic))
+            .ok_or_else(|| Failure::blocked(format!("{what} does not exist")))?;
         accepted(&what, found.error_code, None)?;
 
         partitions += found.partitions.len();
@@ -362,9 +365,10 @@ pub(super) fn leader_addresses(
         let broker = metadata
             .brokers
             .iter()
-            .find(|broker| broker.node_id.0 == id);
-        let broker = broker.filter(|broker| is_host(&broker.host));
-        let broker = broker.ok_or_else(|| Failure::retry(format!("broker {id} has no address")))?;
+            .find(|broker| broker.node_id.0 == id)
+            .filter(|broker| is_host(&broker.host))
+            .ok_or_else(|| Failure::retry(format!("broker {id} has no address")))?;
+
         let host = broker.host.trim_matches(['[', ']']);
         let port = broker.port;
         if host.contains(':') {

@@ -80,8 +80,8 @@ impl Connection {
             timer: None,
         };
 
-        let versions = connection.call(&ApiVersionsRequest::default()).await;
-        let versions = versions.map_err(|mut failure| {
+        let response = connection.call(&ApiVersionsRequest::default()).await;
+        let versions = response.map_err(|mut failure| {
             failure.reason +=
                 "; check that this is a Kafka listener, and whether it needs TLS or a certificate";
             failure
@@ -99,9 +99,11 @@ impl Connection {
     /// The highest version of `R` that both sides speak.
     pub(super) fn version<R: Call>(&self) -> Result<i16, Failure> {
         let shape = R::SHAPE;
-        let api = self.apis.iter().find(|api| api.api_key == R::KEY);
-        let api = api.filter(|api| api.min_version <= shape.max && shape.min <= api.max_version);
-        api.map(|api| api.max_version.min(shape.max))
+        self.apis
+            .iter()
+            .find(|api| api.api_key == R::KEY)
+            .filter(|api| api.min_version <= shape.max && shape.min <= api.max_version)
+            .map(|api| api.max_version.min(shape.max))
             .ok_or_else(|| {
                 Failure::blocked(format!(
                     "{} does not support {} in versions {} to {}; a link needs Kafka 1.0 or later, \
@@ -122,8 +124,9 @@ impl Connection {
     pub(super) fn send<R: Call>(&mut self, request: &R) -> Result<(), Failure> {
         let version = self.version::<R>()?;
         self.correlation_id = self.correlation_id.wrapping_add(1);
-        let frame = client::encode(request, version, self.correlation_id, &self.client_id);
-        let frame = frame.map_err(Failure::blocked)?;
+        let frame = client::encode(request, version, self.correlation_id, &self.client_id)
+            .map_err(Failure::blocked)?;
+
         if self.awaited.is_empty() {
             self.note_activity(Duration::ZERO);
         }
@@ -182,8 +185,10 @@ impl Connection {
         };
 
         let response = ready!(self.poll_frame(context, bytes_max)).and_then(|frame| {
-            let awaited = self.awaited.pop_front();
-            let awaited = awaited.ok_or_else(|| io::Error::other("unexpected response"))?;
+            let awaited = self
+                .awaited
+                .pop_front()
+                .ok_or_else(|| io::Error::other("unexpected response"))?;
             client::decode::<R>(awaited.version, awaited.correlation_id, frame)
                 .map_err(io::Error::other)
         });

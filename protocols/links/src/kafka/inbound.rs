@@ -116,11 +116,10 @@ pub(super) async fn run(
 }
 
 fn record_bytes(response: &FetchResponse) -> usize {
-    let partitions = response
+    response
         .responses
         .iter()
-        .flat_map(|topic| &topic.partitions);
-    partitions
+        .flat_map(|topic| &topic.partitions)
         .filter_map(|data| data.records.as_ref())
         .map(Bytes::len)
         .sum()
@@ -303,8 +302,11 @@ impl<'a> Consumer<'a> {
 
     /// The bytes of the responses that are not complete.
     fn buffered_bytes(&self) -> usize {
-        let connections = self.cluster.leaders.values();
-        connections.map(Connection::buffered_bytes).sum()
+        self.cluster
+            .leaders
+            .values()
+            .map(Connection::buffered_bytes)
+            .sum()
     }
 
     /// Compares the positions with the ends in `response`.
@@ -334,8 +336,10 @@ impl<'a> Consumer<'a> {
             }
         }
 
-        let lags = self.lags.values();
-        let total = lags.fold(0, |sum, lag| lag.saturating_add(sum));
+        let total = self
+            .lags
+            .values()
+            .fold(0, |sum, lag| lag.saturating_add(sum));
         let is_known = self.measured.len() == self.cluster.leaders.len();
         self.link.inbound_lag(is_known.then_some(total));
     }
@@ -403,8 +407,11 @@ impl<'a> Consumer<'a> {
                 let leaders = self.cluster.topics.get(name).map(|topic| &topic.leaders);
                 let is_asked =
                     leaders.and_then(|leaders| leaders.get(index as usize)) == Some(&leader);
-                let position = self.link.remote_position(name, index).filter(|_| is_asked);
-                let before = position.ok_or_else(|| Failure::retry("malformed Fetch response"))?;
+                let before = match self.link.remote_position(name, index) {
+                    Some(position) if is_asked => position,
+                    _ => return Err(Failure::retry("malformed Fetch response")),
+                };
+
                 let position = self.take_partition(leader, name, data, before).await?;
                 has_advanced |= position.offset > before.offset;
                 self.link.set_remote_position(name, index, position);

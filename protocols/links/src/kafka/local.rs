@@ -61,9 +61,11 @@ impl<'a> LocalTopic<'a> {
             Some(topic) => topic,
             None => {
                 let names = [name.to_owned()];
-                let created = Box::pin(link.broker.auto_create_topics(&link.caller, &names)).await;
-                let created = created.into_iter().next();
-                let created = created.ok_or_else(|| blocked("it does not exist"))?;
+                let created = Box::pin(link.broker.auto_create_topics(&link.caller, &names))
+                    .await
+                    .into_iter()
+                    .next()
+                    .ok_or_else(|| blocked("it does not exist"))?;
                 created.map_err(|error| blocked(&format!("failed to create it: {error}")))?
             }
         };
@@ -128,8 +130,7 @@ impl<'a> LocalTopic<'a> {
         let headers = record
             .headers
             .iter()
-            .filter(|(name, _)| *name != FrameMark::NAME);
-        let headers = headers
+            .filter(|(name, _)| *name != FrameMark::NAME)
             .chain([mark])
             .chain(framed.as_ref().map(FrameMark::header));
         let encoded = EncodedRecord::new(record.key, record.value, headers);
@@ -183,12 +184,15 @@ impl<'a> LocalTopic<'a> {
                 topic: topic.id,
                 index,
             };
-            let writer = link.selection.node.queued_writer(id);
-            let writer = writer.map_err(|code| failed(index, code.to_string()))?;
+            let writer = link
+                .selection
+                .node
+                .queued_writer(id)
+                .map_err(|code| failed(index, code.to_string()))?;
             let ticket = writer
                 .append_guarded(Append::Records { records, ack }, || guard.clone())
-                .await;
-            let ticket = ticket.map_err(|error| failed(index, error.to_string()))?;
+                .await
+                .map_err(|error| failed(index, error.to_string()))?;
             tickets.push((index, count, ticket));
         }
 

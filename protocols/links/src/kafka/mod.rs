@@ -74,11 +74,8 @@ pub(crate) async fn run(link: &Running) -> Failure {
     let opened = |address: Option<&str>| {
         let mut addresses = addresses.lock();
         addresses.push(address.map(str::to_owned));
-        if let Some(address) = addresses
-            .iter()
-            .flatten()
-            .next()
-            .filter(|_| addresses.len() == directions)
+        if addresses.len() == directions
+            && let Some(address) = addresses.iter().flatten().next()
         {
             link.connected(address);
         }

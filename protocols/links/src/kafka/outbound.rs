@@ -274,7 +274,9 @@ impl<'a> Producer<'a> {
                 Event::InTransit => {}
                 Event::Idle => {
                     let codec = self.codec;
-                    if let Some(queue) = self.queue_to_seal(&session).filter(|_| sent_bytes == 0) {
+                    if sent_bytes == 0
+                        && let Some(queue) = self.queue_to_seal(&session)
+                    {
                         queue.seal(REQUEST_BYTES_MAX, codec)?;
                         charge_work(REQUEST_BYTES_MAX).await;
                     }
@@ -415,8 +417,9 @@ impl<'a> Producer<'a> {
         connection.throttled(response.throttle_time_ms);
 
         let in_flight = session.in_flight.entry(leader).or_default();
-        let sent = in_flight.pop_front();
-        let sent = sent.ok_or_else(|| Failure::retry("unexpected Produce response"))?;
+        let sent = in_flight
+            .pop_front()
+            .ok_or_else(|| Failure::retry("unexpected Produce response"))?;
         let took = self.link.remote.env.now().saturating_sub(sent.at);
         if took < QUICK {
             let fits = (sent.bytes as f64 * QUICK.div_duration_f64(took)) as usize;

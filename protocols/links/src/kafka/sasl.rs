@@ -62,12 +62,16 @@ pub(super) async fn log_in(remote: &Remote, connection: &mut Connection) -> Resu
 
     let first = authenticate(connection, format!("n,,{}", scram.first_bare).into()).await?;
     let failed = |address: &str, why| Failure::blocked(format!("login at {address} failed: {why}"));
-    let challenge = scram.challenge(&first);
-    let challenge =
-        challenge.ok_or_else(|| failed(&connection.address, "invalid SCRAM challenge"))?;
+    let challenge = scram
+        .challenge(&first)
+        .ok_or_else(|| failed(&connection.address, "invalid SCRAM challenge"))?;
+
     let prove = move || scram.prove(&challenge, &password);
-    let proof = remote.env.blocking("link login", prove).await;
-    let proof = proof.ok_or_else(|| Failure::retry("the node is stopping"))?;
+    let proof = remote
+        .env
+        .blocking("link login", prove)
+        .await
+        .ok_or_else(|| Failure::retry("the node is stopping"))?;
     let last = authenticate(connection, proof.message.into()).await?;
     if last.split(|byte| *byte == b',').next() == Some(proof.signature.as_bytes()) {
         Ok(())
@@ -153,8 +157,9 @@ impl Scram {
     }
 
     pub(super) fn challenge(&self, message: &[u8]) -> Option<Challenge> {
-        let message = std::str::from_utf8(message).ok();
-        let message = message.filter(|text| text.len() <= MESSAGE_BYTES_MAX)?;
+        let message = std::str::from_utf8(message)
+            .ok()
+            .filter(|text| text.len() <= MESSAGE_BYTES_MAX)?;
         let mut attributes = message.split(',');
         let nonce = attributes.next()?.strip_prefix("r=")?;
         let salt = attributes.next()?.strip_prefix("s=")?;

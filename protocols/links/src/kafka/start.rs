@@ -65,8 +65,10 @@ pub(super) async fn list_offsets(
         .with_topics(vec![asked]);
     let response = connection.call(&request).await?;
 
-    let found = response.topics.iter().flat_map(|topic| &topic.partitions);
-    let found: BTreeMap<_, _> = found
+    let found: BTreeMap<_, _> = response
+        .topics
+        .iter()
+        .flat_map(|topic| &topic.partitions)
         .map(|partition| (partition.partition_index, partition))
         .collect();
 

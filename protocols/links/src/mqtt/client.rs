@@ -138,8 +138,11 @@ impl MqttClient {
             let version = login::version(&remote.spec);
             let mut frames = Frames::new(version, PACKET_BYTES_MAX_DEFAULT as usize);
             let exchange = login::exchange(&mut stream, &mut frames, &connect);
-            let answered = remote.env.timeout(CONNACK_WAIT, exchange).await;
-            let answered = answered.unwrap_or_else(|elapsed| Err(Failure::retry(elapsed)));
+            let answered = remote
+                .env
+                .timeout(CONNACK_WAIT, exchange)
+                .await
+                .unwrap_or_else(|elapsed| Err(Failure::retry(elapsed)));
             let connack = answered.map_err(login::unanswered)?;
 
             let terms = login::terms(&remote.spec, &connack, false)?;

@@ -62,9 +62,9 @@ pub(super) async fn resolve(
     conflicts: &mut Conflicts,
     batch: &mut [Arrival],
 ) -> Result<bool, PublishError> {
-    let is_contested = batch.iter().any(|arrival| arrival.contest.is_some());
-    let Some(view) = link.selection.view.as_ref().filter(|_| is_contested) else {
-        return Ok(false);
+    let view = match &link.selection.view {
+        Some(view) if batch.iter().any(|arrival| arrival.contest.is_some()) => view,
+        _ => return Ok(false),
     };
     let latest = look_up(view, batch).await?;
 

@@ -300,7 +300,11 @@ impl<'a> Connection<'a> {
             retain: self.terms.keeps_retain,
             topic,
             topic_alias: None,
-            packet_id: PacketId::new(FIRST_SETUP_ID).filter(|_| self.outbound.awaits_state),
+            packet_id: if self.outbound.awaits_state {
+                PacketId::new(FIRST_SETUP_ID)
+            } else {
+                None
+            },
             expiry_secs: None,
             subscription_ids: &[],
             properties: &[],
@@ -349,13 +353,19 @@ impl<'a> Connection<'a> {
     }
 
     fn release_deadline(&self) -> Option<Duration> {
-        (self.outbound.is_releasing()).then_some(self.progress_at + RELEASE_WAIT)
+        self.outbound
+            .is_releasing()
+            .then_some(self.progress_at + RELEASE_WAIT)
     }
 
     /// Returns the connection's earliest deadline.
     fn due_at(&self, may_publish: bool) -> Option<Duration> {
         let times = [
-            self.outbound.publish_at().filter(|_| may_publish),
+            if may_publish {
+                self.outbound.publish_at()
+            } else {
+                None
+            },
             self.outbound.due_at(),
             self.outbound.flights.ping_at(),
             self.subscriptions.due_at(),
@@ -513,8 +523,11 @@ impl<'a> Connection<'a> {
                 acknowledge(AckKind::PubComp, ack.packet_id, &self.terms, answers);
             }
             ServerPacket::Publish(publish) => {
-                let topic = publish.topic.as_ref().map(|name| name.as_str().to_owned());
-                let topic = topic.ok_or_else(|| malformed("it uses a topic alias"))?;
+                let topic = publish
+                    .topic
+                    .as_ref()
+                    .map(|name| name.as_str().to_owned())
+                    .ok_or_else(|| malformed("it uses a topic alias"))?;
                 self.arrive(Arrival::of(publish, topic))?;
             }
             ServerPacket::SubAck(suback) => self.subscriptions.subscribed(&suback)?,

@@ -90,7 +90,11 @@ impl<'a> Encoder<'a> {
             topic: &name,
             topic_alias: None,
             packet_id,
-            expiry_secs: message.seconds_left(time).filter(|_| keeps_expiry),
+            expiry_secs: if keeps_expiry {
+                message.seconds_left(time)
+            } else {
+                None
+            },
             subscription_ids: &[],
             properties: &self.properties(message)?,
             payload: &message.payload,
@@ -117,7 +121,10 @@ impl<'a> Encoder<'a> {
         }
 
         let mut user = &message.properties.user[..];
-        let mark = (self.link.marker).mark(Way::Out, &message.topic, &[], &message.payload);
+        let mark = self
+            .link
+            .marker
+            .mark(Way::Out, &message.topic, &[], &message.payload);
         if mark.in_properties(user) == Passed::SameWay {
             return Err(Skip::Loop);
         }

@@ -192,7 +192,9 @@ impl Flights {
         let (_, oldest) = self.waiting.first_key_value()?;
         let end = |since: Duration, wait| since.max(self.listens_since) + wait * self.patience;
         let overtaken = oldest.overtaken_at.map(|at| end(at, OVERTAKEN_WAIT));
-        let read = (oldest.read_at).map(|at| end(at.max(self.acknowledged_at), READ_WAIT));
+        let read = oldest
+            .read_at
+            .map(|at| end(at.max(self.acknowledged_at), READ_WAIT));
         overtaken.into_iter().chain(read).min()
     }
 

@@ -124,7 +124,9 @@ impl Lanes {
             }
             _ => self.throttle(lane).slow_down(sample, now),
         };
-        if let Some(rate) = rate.filter(|_| matches!(lane, Lane::Link | Lane::Retained)) {
+        if matches!(lane, Lane::Link | Lane::Retained)
+            && let Some(rate) = rate
+        {
             self.throttle(Lane::Retry).limit(rate);
         }
     }

@@ -106,8 +106,10 @@ pub(super) fn explain(reason: ReasonCode, properties: &Properties) -> String {
         _ => "reason code",
     };
 
-    let own = properties.text(PropertyId::ReasonString);
-    let own = own.map(|text| format!(": {text}")).unwrap_or_default();
+    let own = properties
+        .text(PropertyId::ReasonString)
+        .map(|text| format!(": {text}"))
+        .unwrap_or_default();
     format!("{words} (0x{:02X}){own}", reason.0)
 }
 
@@ -210,7 +212,11 @@ impl<'a> Login<'a> {
         }
 
         let text = |text: &str| Utf8Str::copy_from(text).map_err(Failure::blocked);
-        let state_topic = spec.state_topic.as_deref().filter(|_| self.link.is_some());
+        let state_topic = if self.link.is_some() {
+            spec.state_topic.as_deref()
+        } else {
+            None
+        };
         let will = state_topic.map(|topic| {
             Ok::<_, Failure>(Will {
                 topic: TopicName::parse(text(topic)?).map_err(Failure::blocked)?,
@@ -270,8 +276,10 @@ pub(super) fn terms(
     let window = granted.u16(PropertyId::ReceiveMaximum).unwrap_or(u16::MAX);
     let keep_alive = granted
         .u16(PropertyId::ServerKeepAlive)
-        .filter(|seconds| *seconds > 0);
-    let keep_alive = keep_alive.or(spec.keep_alive).unwrap_or(KEEP_ALIVE_S);
+        .filter(|seconds| *seconds > 0)
+        .or(spec.keep_alive)
+        .unwrap_or(KEEP_ALIVE_S);
+
     Ok(Terms {
         peer: Peer {
             packet_bytes_max: granted
@@ -350,8 +358,9 @@ pub(crate) async fn probe(
     let stream = &mut session.stream;
     let mut bytes = BytesMut::new();
     let is_new = |filter: &String| !(session.terms.session_present && known.contains(filter));
-    let filters = wanted(&remote.spec).into_keys().filter(is_new);
-    let filters: Vec<_> = filters
+    let filters: Vec<_> = wanted(&remote.spec)
+        .into_keys()
+        .filter(is_new)
         .map(|filter| (filter, RetainHandling::DoNotSend))
         .collect();
     let mut requests = Requests::send(&remote.spec, &filters, &mut bytes)?;

@@ -169,7 +169,12 @@ impl<'a> Outbound<'a> {
     /// Returns the time at which the throttle allows the next message, if one waits and the window
     /// has room.
     pub(super) fn publish_at(&self) -> Option<Duration> {
-        self.window.ready_at().filter(|_| self.free_places() > 0)
+        let ready_at = self.window.ready_at()?;
+        if self.free_places() == 0 {
+            return None;
+        }
+
+        Some(ready_at)
     }
 
     /// Appends the PUBLISH of the messages that are due to `out`, and calls `on_sent` with each.
@@ -181,17 +186,22 @@ impl<'a> Outbound<'a> {
             && let Some(id) = self.flights.free_id()
             && let Some((attempt, record)) = self.window.send_next(now)
         {
-            let is_pending = self.link.outbox.is_pending(record.sequence);
-            let Some(message) = message_of(&record).filter(|_| is_pending) else {
-                self.forget(&record);
-                continue;
+            let message = match message_of(&record) {
+                Some(message) if self.link.outbox.is_pending(record.sequence) => message,
+                _ => {
+                    self.forget(&record);
+                    continue;
+                }
             };
             if let Some(why) = self.link.outbox.freshness.staleness(&record) {
                 self.skip(&record, why);
                 continue;
             }
 
-            let packet_id = PacketId::new(id).filter(|_| self.terms.qos != QoS::AtMostOnce);
+            let packet_id = match self.terms.qos {
+                QoS::AtMostOnce => None,
+                _ => PacketId::new(id),
+            };
             let before = out.len();
             let alias = match self.encoder.encode(message, packet_id, &time, out) {
                 Ok(alias) => alias,
@@ -357,7 +367,7 @@ impl<'a> Outbound<'a> {
         };
 
         let is_accepted = !ack.reason.is_error();
-        if let Some(definition) = flight.alias.filter(|_| is_accepted) {
+        if is_accepted && let Some(definition) = flight.alias {
             self.encoder.aliases.confirm(definition);
         }
         if is_accepted && kind == AckKind::PubRec {
@@ -429,7 +439,8 @@ impl<'a> Outbound<'a> {
             if let Some(record) = self.window.record_of(flight.attempt) {
                 self.repeat(&record, flight.sample, "does not acknowledge it");
             }
-            if let Some(id) = PacketId::new(flight.id).filter(|_| flight.awaits == AckKind::PubRec)
+            if flight.awaits == AckKind::PubRec
+                && let Some(id) = PacketId::new(flight.id)
             {
                 acknowledge(AckKind::PubRel, id, &self.terms, out);
                 self.flights.add(Flight {

@@ -89,10 +89,11 @@ impl SiteValues {
         }
         Box::pin(read_later_records(link, &mut suspects)).await?;
 
-        let replaced = suspects
+        let values = suspects
             .values()
-            .filter(|suspect| suspect.is_replaced(link));
-        let values = replaced.map(|suspect| &*suspect.value).collect();
+            .filter(|suspect| suspect.is_replaced(link))
+            .map(|suspect| &*suspect.value)
+            .collect();
         Box::pin(store_again(link, values)).await?;
 
         for (topic, Suspect { source, .. }) in suspects {
@@ -167,8 +168,10 @@ async fn read_later_records(
     let selection = &link.selection;
     let view = view_of(link, suspects.keys());
     let image = selection.node.image();
-    let sources = suspects.values().map(|suspect| suspect.source.clone());
-    let mut starts: Vec<Source> = sources.collect();
+    let mut starts: Vec<Source> = suspects
+        .values()
+        .map(|suspect| suspect.source.clone())
+        .collect();
     starts.sort_unstable_by_key(|source| (source.partition, source.offset));
     starts.dedup_by_key(|source| source.partition);
 
@@ -178,8 +181,11 @@ async fn read_later_records(
         };
 
         let unreadable = |_| Failure::retry(format!("failed to read topic {}", topic.name));
-        let reader = selection.node.reader(from.partition);
-        let reader = reader.map_err(drop).map_err(unreadable)?;
+        let reader = selection
+            .node
+            .reader(from.partition)
+            .map_err(drop)
+            .map_err(unreadable)?;
         let end = reader.ends().stable_end;
 
         while from.offset < end {

@@ -106,19 +106,24 @@ impl Requests {
 
     /// Returns the filters that a SUBACK denies, each with the failure to show.
     pub(super) fn answer(&mut self, suback: &SubAck) -> Result<Vec<(Filter, Failure)>, Failure> {
-        let filters = self.0.remove(&suback.packet_id.get());
-        let filters = filters.filter(|filters| filters.len() == suback.reasons.len());
-        let filters = filters.ok_or_else(|| malformed("SUBACK does not answer each filter"))?;
-        let answers = filters.into_iter().zip(&suback.reasons);
-        let denied = answers.filter(|(_, reason)| reason.is_error());
-        let denied = denied.map(|(filter, reason)| {
-            let why = explain(*reason, &suback.properties);
-            let text = format!(
-                "the remote rejected the subscription to {}: {why}",
-                filter.0
-            );
-            (filter, Failure::blocked(text))
-        });
+        let filters = self
+            .0
+            .remove(&suback.packet_id.get())
+            .filter(|filters| filters.len() == suback.reasons.len())
+            .ok_or_else(|| malformed("SUBACK does not answer each filter"))?;
+
+        let denied = filters
+            .into_iter()
+            .zip(&suback.reasons)
+            .filter(|(_, reason)| reason.is_error())
+            .map(|(filter, reason)| {
+                let why = explain(*reason, &suback.properties);
+                let text = format!(
+                    "the remote rejected the subscription to {}: {why}",
+                    filter.0
+                );
+                (filter, Failure::blocked(text))
+            });
         Ok(denied.collect())
     }
 }
@@ -179,8 +184,10 @@ impl<'a> Subscriptions<'a> {
         }
 
         known.retain(|filter, _| !wanted.contains_key(filter));
-        let gone = known.keys().map(|filter| topic_filter(filter));
-        let gone = gone.collect::<Result<Vec<_>, _>>()?;
+        let gone = known
+            .keys()
+            .map(|filter| topic_filter(filter))
+            .collect::<Result<Vec<_>, _>>()?;
         for (packet_id, filters) in packet_ids().rev().zip(gone.chunks(FILTERS_MAX)) {
             let unsubscribe = Unsubscribe {
                 packet_id,

@@ -63,7 +63,7 @@ impl Freshness {
         *self.login.lock() = Login { wall_ms, ends };
 
         let may_skip = self.age_ms_max.is_some() || !self.live.is_empty() || self.is_qos_0_live;
-        if let Some(view) = self.selection.view.as_ref().filter(|_| may_skip) {
+        if may_skip && let Some(view) = &self.selection.view {
             // After a failure, some replaced values are sent before their replacements.
             view.knows_retained(partitions).await;
         }

@@ -295,12 +295,13 @@ impl Outbox {
                 Outcome::Skipped(source, _, count) => (source, *count),
                 Outcome::Sent | Outcome::Nothing => continue,
             };
-            let backlog = backlogs.entry(source.partition.topic);
-            let backlog = backlog.or_insert_with(|| Backlog {
-                name: source.topic.clone(),
-                unsent: 0,
-                is_read: false,
-            });
+            let backlog = backlogs
+                .entry(source.partition.topic)
+                .or_insert_with(|| Backlog {
+                    name: source.topic.clone(),
+                    unsent: 0,
+                    is_read: false,
+                });
             backlog.unsent += count;
         }
     }

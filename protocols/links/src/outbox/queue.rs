@@ -278,11 +278,13 @@ impl Queue {
         from: u64,
         has_key: impl Fn(&str) -> bool,
     ) -> Vec<Arc<Outgoing>> {
-        let entries = self.entries.range(self.index_from(from)..);
-        let pending = entries.filter(|entry| matches!(entry.outcome, Outcome::Pending(_)));
-        let pending = pending.filter_map(|entry| entry.outcome.open());
-        let matching = pending.filter(|record| has_key(&record.order_key()));
-        matching.cloned().collect()
+        self.entries
+            .range(self.index_from(from)..)
+            .filter(|entry| matches!(entry.outcome, Outcome::Pending(_)))
+            .filter_map(|entry| entry.outcome.open())
+            .filter(|record| has_key(&record.order_key()))
+            .cloned()
+            .collect()
     }
 
     /// Parks the rejected records, and the later records of the same order keys that the transport
@@ -323,9 +325,12 @@ impl Queue {
 
     /// Makes the next connection take all pending records again.
     pub(super) fn rewind(&mut self) {
-        let parked = self.parked.iter();
-        let parked = parked.filter_map(|sequence| self.outcome_at(*sequence)?.open());
-        let parked_bytes: usize = parked.map(|record| record.body.queued_bytes()).sum();
+        let parked_bytes: usize = self
+            .parked
+            .iter()
+            .filter_map(|sequence| self.outcome_at(*sequence)?.open())
+            .map(|record| record.body.queued_bytes())
+            .sum();
         self.untaken_bytes = self.open_bytes - parked_bytes;
         self.next = self.first;
     }

@@ -72,17 +72,18 @@ impl TlsClient {
         address: &str,
         stream: Box<dyn Stream>,
     ) -> Result<Box<dyn Io>, Failure> {
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-        let host = host.trim_matches(['[', ']']);
+        let host = address
+            .rsplit_once(':')
+            .map_or(address, |(host, _)| host)
+            .trim_matches(['[', ']']);
         let error = match self {
             Self::Openssl(client) => match client.connect(host, stream).await {
                 Ok(stream) => return Ok(Box::new(stream)),
                 Err(error) => error,
             },
             Self::Rustls(connector) => {
-                let name = ServerName::try_from(host.to_owned());
-                let name =
-                    name.map_err(|_| Failure::blocked(format!("{host} is no name for TLS")))?;
+                let name = ServerName::try_from(host.to_owned())
+                    .map_err(|_| Failure::blocked(format!("{host} is no name for TLS")))?;
                 match connector.connect(name, stream).await {
                     Ok(stream) => return Ok(Box::new(stream)),
                     Err(error) => error,

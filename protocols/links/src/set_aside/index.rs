@@ -91,8 +91,11 @@ impl Index {
 
     /// Whether a record that was read is the present one of a message that is being retried.
     pub(super) fn is_retried(&self, key: &str, number: u64, offset: Offset) -> bool {
-        let group = self.groups.get(key).filter(|_| self.retried.contains(key));
-        group.is_some_and(|Group { messages, .. }| {
+        if !self.retried.contains(key) {
+            return false;
+        }
+
+        self.groups.get(key).is_some_and(|Group { messages, .. }| {
             let place = messages.binary_search_by_key(&number, |message| message.number);
             place.is_ok_and(|place| messages[place].offset == offset)
         })
@@ -100,9 +103,11 @@ impl Index {
 
     /// Returns the order key and the position of the oldest message that is being retried.
     pub(super) fn first_retried(&self) -> Option<(String, Stored)> {
-        let firsts = self.retried.iter();
-        let firsts = firsts.filter_map(|key| Some((key, *self.messages(key).next()?)));
-        let (key, stored) = firsts.min_by_key(|(_, stored)| stored.offset)?;
+        let (key, stored) = self
+            .retried
+            .iter()
+            .filter_map(|key| Some((key, *self.messages(key).next()?)))
+            .min_by_key(|(_, stored)| stored.offset)?;
         Some((key.clone(), stored))
     }
 

@@ -281,7 +281,8 @@ impl SetAside {
             return Ok(obstacle);
         }
 
-        let values: Vec<_> = (batch.iter())
+        let values: Vec<_> = batch
+            .iter()
             .map(|(number, value, ..)| (self.key(*number), Some(value.clone())))
             .collect();
         let guard = self.ownership.guard()?;
@@ -317,8 +318,9 @@ impl SetAside {
 
         let mut found = Vec::new();
         let mut visit = |stored: Key, offset: Offset, value: Option<&[u8]>| {
-            let value = value.filter(|_| stored.link_id == self.link.id);
-            if let Some((record, _)) = value.and_then(|value| records::decode(stored.number, value))
+            if stored.link_id == self.link.id
+                && let Some(value) = value
+                && let Some((record, _)) = records::decode(stored.number, value)
             {
                 found.push((offset, record));
             }
@@ -343,12 +345,14 @@ impl SetAside {
         {
             retries.in_outbox = found.len();
             let records: Vec<_> = found.into_iter().map(|(_, record)| record).collect();
-            let ending = records.iter().filter_map(|record| {
-                let key = record.order_key();
-                let is_last = index.last_number_of(&key) == record.set_aside_as;
-                is_last.then(|| key.into_owned())
-            });
-            let ending = ending.collect();
+            let ending = records
+                .iter()
+                .filter_map(|record| {
+                    let key = record.order_key();
+                    let is_last = index.last_number_of(&key) == record.set_aside_as;
+                    is_last.then(|| key.into_owned())
+                })
+                .collect();
             self.outbox.push_retried(records, ending);
         } else if next == Some(first.offset) {
             return Err(Failure::retry("the set-aside messages cannot be read yet"));

@@ -54,11 +54,13 @@ impl Store {
         guard: Option<&Guard>,
         records: impl Iterator<Item = (Key, Option<Bytes>)>,
     ) -> Result<Offset, Failure> {
-        let records = records.map(|(key, value)| KeyValue {
-            key: key.encode(&self.link),
-            value,
-        });
-        let records: Vec<_> = records.collect();
+        let records: Vec<_> = records
+            .map(|(key, value)| KeyValue {
+                key: key.encode(&self.link),
+                value,
+            })
+            .collect();
+
         if !self.exists() {
             let created = self.node.create_set_aside_topic();
             // Older releases allow clients to create a topic of this name.
