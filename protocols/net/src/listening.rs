@@ -249,6 +249,7 @@ impl Bound {
             shared_limit,
             handshakes,
         } = self;
+
         let name = options.name;
         let connections = TaskTracker::new();
         let drain = CancellationToken::new();
@@ -277,6 +278,7 @@ impl Bound {
         if let (Some(pending), Some(files)) = (&shared.pending, &file_limit) {
             pending.count_against(files);
         }
+
         let acceptor = Acceptor {
             env: env.clone(),
             listener,
@@ -288,6 +290,7 @@ impl Bound {
             _accepting: shared.accepting.token(),
         };
         env.spawn(name, acceptor.run());
+
         tracing::info!(listener = name, address = %local_addr, "listening");
         Listening { local_addr, shared }
     }
@@ -430,6 +433,7 @@ impl ListenerShared {
         certificate: Option<&CertificateSummary>,
     ) {
         self.metrics.count_rejected(reason);
+
         let date = |ms: i64| {
             ASN1Time::from_timestamp(ms / 1000)
                 .ok()
@@ -546,6 +550,7 @@ impl Acceptor {
         {
             return shared.reject(peer, "isolated", "this node is cut off or sidelined");
         }
+
         let admitted = match &shared.options.proxy {
             None => shared.admit(peer),
             // The client is admitted later, once the PROXY header has given its address.
@@ -556,6 +561,7 @@ impl Acceptor {
             }
         };
         let Some(admitted) = admitted else { return };
+
         if !shared.make_room() {
             let why = format_args!("the listener's connection limit is reached ({limit})");
             return shared.reject(peer, "limit", why);
@@ -569,6 +575,7 @@ impl Acceptor {
                 format_args!("the open file limit allows {max} connections; raise it (ulimit -Hn)");
             return shared.reject(peer, "limit", why);
         }
+
         let file = self.file_limit.as_ref().map(FileLimit::count);
         shared.metrics.accepted.inc();
         let (pending, eviction) = shared.pending.as_ref().map(PendingQueue::push).unzip();
@@ -586,6 +593,7 @@ impl Acceptor {
             pending,
         };
         tracing::debug!(listener, %peer, connection = connection.id, "accepted");
+
         let live = shared.metrics.live();
         let abort = shared.abort.clone();
         let is_guarded = shared.has_tls() || shared.options.proxy.is_some() || eviction.is_some();
@@ -594,6 +602,7 @@ impl Acceptor {
         } else {
             (self.handler)(connection.counted(shared, None))
         };
+
         let task = shared.connections.track_future(async move {
             let mut aborted = pin!(abort.cancelled());
             let mut seldom = Seldom::default();
@@ -608,6 +617,7 @@ impl Acceptor {
                 served
             })
             .await;
+
             drop(served);
             // These guards are captured, so they are also dropped if the task is dropped.
             drop((live, admitted, cohort, file));

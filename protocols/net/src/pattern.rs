@@ -72,10 +72,12 @@ fn translate_class(rest: &mut &str, out: &mut String) {
         }
         out.push_str(atom);
     };
+
     out.push('[');
     if rest.starts_with('^') {
         out.push_str(take_atom(rest));
     }
+
     while !rest.is_empty() {
         if let Some(name_bytes) = rest.strip_prefix("[:").and_then(|name| name.find(":]")) {
             out.push_str(take(rest, name_bytes + "[::]".len()));
@@ -88,6 +90,7 @@ fn translate_class(rest: &mut &str, out: &mut String) {
                 member(take_atom(rest), out);
             }
         }
+
         if rest.starts_with(']') {
             return out.push_str(take_atom(rest));
         }

@@ -110,10 +110,12 @@ impl PendingQueue {
         {
             queues.evict_oldest(index);
         }
+
         queues.arrivals += 1;
         let arrival = queues.arrivals;
         queues.by_listener[self.index].insert(arrival, evict);
         drop(queues);
+
         let place = Arc::new(PendingEntry {
             queues: self.limit.queues.clone(),
             index: self.index,

@@ -82,6 +82,7 @@ impl HandshakeGate {
             steps: 0,
             is_complete: false,
         };
+
         let result = loop {
             let is_begun = progress.steps < BEGUN_STEPS_MAX && self.0.lock().is_answered;
             let class = if is_begun {
@@ -99,14 +100,17 @@ impl HandshakeGate {
                 result = handshake.as_mut() => break result,
                 turn = turn => turn,
             };
+
             progress.steps += 1;
             let received = self.release();
             let step = poll_fn(|task| Poll::Ready(handshake.as_mut().poll(task)));
             if let Poll::Ready(result) = turn.run(step).await {
                 break result;
             }
+
             charge(&mut memory, received.saturating_sub(UNCHARGED_BYTES))?;
         };
+
         self.0.lock().is_finished = true;
         progress.is_complete = result.is_ok();
         result

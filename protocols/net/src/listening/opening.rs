@@ -28,6 +28,7 @@ impl Acceptor {
         let handler = self.handler.clone();
         let mut peer = connection.peer;
         let connection = Box::new(connection);
+
         Box::pin(async move {
             let evicted = async {
                 match eviction {
@@ -42,11 +43,13 @@ impl Acceptor {
                     served.await;
                 }
             };
+
             tokio::select! {
                 biased;
                 () = evicted => {}
                 () = served => return,
             }
+
             let why = "too many connections have not logged in, and it is the oldest";
             shared.reject(peer, "pending_limit", why);
         })
@@ -134,6 +137,7 @@ impl ListenerShared {
         let began = env.now();
         let peer = connection.peer;
         let tls = tls.after(connection.pending.elapsed);
+
         let mut accept = pin!(watch_rejection(tls.accept(connection.stream)));
         let handshake = async {
             match (&gate, &self.handshakes) {
@@ -145,6 +149,7 @@ impl ListenerShared {
             }
         };
         let outcome = connection.drain.run_until_cancelled(handshake).await?;
+
         match outcome {
             Ok(secured) => {
                 connection.stream = secured.stream;
@@ -152,6 +157,7 @@ impl ListenerShared {
                     let names = certificate.certified_names(secured.certificate_user.clone());
                     connection.pending.certificate_names.extend(names);
                 }
+
                 // If the PROXY header has named the user, this handshake is the proxy's own.
                 let of_proxy = connection.pending.certificate_user.take();
                 connection.pending.certificate_user = of_proxy.or(secured.certificate_user);
@@ -178,6 +184,7 @@ impl ListenerShared {
                         claims = der
                             .and_then(|der| tls.report_rejected(&der, peer.ip(), rejection.reason));
                     }
+
                     let advice = tls.advice(&error).unwrap_or_default();
                     let why = format_args!("the TLS handshake failed: {why}{advice}");
                     self.reject_presenting(peer, "tls_handshake", why, claims.as_ref());

@@ -122,6 +122,7 @@ fn parse_v2(bytes: &[u8]) -> Result<Parsed, HeaderError> {
     if !matches!(command, V2_LOCAL | V2_PROXY) {
         return Err(HeaderError::Malformed("unknown version or command"));
     }
+
     let length = usize::from(u16::from_be_bytes([high, low]));
     if V2_FIXED_BYTES + length > V2_BYTES_MAX {
         return Err(HeaderError::TooLarge(V2_BYTES_MAX));
@@ -129,6 +130,7 @@ fn parse_v2(bytes: &[u8]) -> Result<Parsed, HeaderError> {
     if body.len() < length {
         return Ok(Parsed::Missing(length - body.len()));
     }
+
     let source = match (command, family) {
         (V2_LOCAL, _) | (_, V2_UNSPECIFIED) => Some(None),
         (_, V2_TCP4) => source_of_block::<4>(body).map(Some),

@@ -170,6 +170,7 @@ impl Material {
         let seen = std::mem::replace(&mut self.seen, snapshot.digests());
         let [identity, trust, crl, keys] =
             [0, 1, 2, 3].map(|at| is_forced || seen[at] != self.seen[at]);
+
         let [identity_error, trust_error, crl_error, keys_error] = &mut self.errors;
         let took_identity = identity
             && self.files.keystore.is_some()
@@ -184,6 +185,7 @@ impl Material {
                 || snapshot.add_good_crls(&mut self.crls, &self.trust));
         let took_keys =
             keys && snapshot.psk.is_some() && replace(&mut self.keys, snapshot.keys(), keys_error);
+
         if took_identity {
             self.warn_of_identity();
         }
@@ -288,6 +290,7 @@ impl Material {
                 return Err(rustls::Error::General("there is no keystore".to_owned()).into());
             }
         };
+
         Ok(Configs {
             servers,
             revocations,
@@ -311,6 +314,7 @@ impl Material {
             roots.add(ca.clone())?;
         }
         let roots = Arc::new(roots);
+
         let verifying = |is_required| -> Result<_, rustls::Error> {
             let verifier = RevokingVerifier {
                 chains: chain_verifier(&roots)?,
@@ -319,6 +323,7 @@ impl Material {
             };
             self.server_config(key, Arc::new(verifier))
         };
+
         Ok(Servers::Rustls {
             without_client_certificate: self.server_config(key, Arc::new(NoClientAuth))?,
             with_client_certificate: if roots.is_empty() {
@@ -495,16 +500,19 @@ impl Snapshot {
         let Some(store) = &self.keystore else {
             return Ok(None);
         };
+
         let files = &self.files;
         let all = store.parse(|bytes| {
             pem::certificates(&keystore::as_pem(bytes, &files.keystore_password)?)
         })?;
         let parsed = keystore::parse_all(&all).map_err(|problem| store.error(problem))?;
+
         let key_file = self.key.as_ref().unwrap_or(store);
         let der = key_file.parse(|bytes| {
             let text = keystore::as_pem(bytes, &files.keystore_password)?;
             keystore::private_key(&text, &files.key_password)
         })?;
+
         let chain_of = |public: Option<&[u8]>| {
             let fits = |one: &X509Certificate<'_>| Some(one.public_key().raw) == public;
             let Some(own) = parsed.iter().position(fits) else {
@@ -516,11 +524,13 @@ impl Snapshot {
             let chain: Vec<_> = order.into_iter().map(|at| all[at].clone()).collect();
             Ok((own, chain))
         };
+
         let (own, served) = if let Some(options) = &files.openssl {
             let key = PKey::private_key_from_der(der.secret_der());
             let key = key.map_err(|_| key_file.error("the private key is corrupt"))?;
             let (own, chain) = chain_of(key.public_key_to_der().ok().as_deref())?;
             let certified = Certified { chain, key };
+
             // The options are first checked alone, so that a bad cipher list is not blamed on the
             // keystore.
             legacy::builder(options, None)?;
@@ -535,6 +545,7 @@ impl Snapshot {
             let (own, chain) = chain_of(key.public_key().as_deref())?;
             (own, Served::Rustls(Arc::new(CertifiedKey::new(chain, key))))
         };
+
         let expiries = parsed
             .iter()
             .map(|one| one.validity().not_after.timestamp());

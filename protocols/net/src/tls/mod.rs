@@ -465,11 +465,13 @@ impl TlsShared {
         let unparsable = || rustls::Error::from(rustls::CertificateError::BadEncoding);
         let own = chain.first().ok_or_else(unparsable)?;
         let subject = subject::of_certificate(own).ok_or_else(unparsable)?;
+
         // The chain of a resumed session was verified when the session began. Since then, the
         // chain may have expired, or the clock may have stepped back.
         let now_s = self.env.host_wall_ms() / 1000;
         let note = |_: &rustls::Error| rejected::note(own);
         let path = configs.check_validity(chain, now_s).inspect_err(note)?;
+
         let user = self.mapper.user_of(own, &subject.name);
         let summary = CertificateSummary::named(own, |_| user.clone()).ok_or_else(unparsable)?;
         let registration = self.live.register(summary, path);
@@ -477,6 +479,7 @@ impl TlsShared {
         registration
             .check(&self.configs.load().revocations)
             .inspect_err(note)?;
+
         let user = user.unwrap_or_else(|| {
             tracing::warn!(
                 client_id = "",

@@ -121,6 +121,7 @@ impl Rule {
         if !take(rest, "RULE:") {
             return Err(RuleProblem::Syntax);
         }
+
         let pattern = take_part(rest).ok_or(RuleProblem::Syntax)?;
         let replacement = take_part(rest).ok_or(RuleProblem::Syntax)?;
         let change_case: fn(&str) -> String = if take(rest, "L") {
@@ -130,6 +131,7 @@ impl Rule {
         } else {
             str::to_owned
         };
+
         let compile = |text: &str| Regex::new(text).map_err(RuleProblem::Pattern);
         let anchored = format!(r"\A(?:{pattern})\z");
         let pattern = compile(pattern)?;
@@ -201,6 +203,7 @@ fn take_part<'a>(rest: &mut &'a str) -> Option<&'a str> {
 fn parse_replacement(text: &str, pattern: &Regex) -> Result<Vec<Piece>, RuleProblem> {
     let groups = pattern.captures_len() - 1;
     let digit = |c: &char| c.to_digit(10).map(|digit| digit as usize);
+
     let mut pieces = Vec::new();
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
@@ -233,6 +236,7 @@ fn parse_replacement(text: &str, pattern: &Regex) -> Result<Vec<Piece>, RuleProb
         };
         pieces.push(piece);
     }
+
     Ok(pieces)
 }
 

@@ -73,6 +73,7 @@ impl RecentRejections {
             let own = oldest_of_host.filter(|_| of_host >= REPORTS_OF_HOST);
             reports.remove(own.unwrap_or(REPORTS_MAX - 1));
         }
+
         reports.push_front(new);
     }
 

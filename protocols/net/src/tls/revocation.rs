@@ -175,6 +175,7 @@ impl Crls {
             let signer = find_signer(der, &list, &cas)?;
             let issuer = Name::of(list.issuer());
             issuers.insert(list.issuer().to_string(), signer.unwrap_or(issuer));
+
             let mut serials = HashSet::new();
             for entry in list.iter_revoked_certificates() {
                 if entry
@@ -185,11 +186,13 @@ impl Crls {
                 }
                 serials.insert(serial(entry.raw_serial()));
             }
+
             if let Some(signer) = signer.filter(|signer| *signer != issuer) {
                 revoked.entry(signer).or_default().extend(serials.clone());
             }
             revoked.entry(issuer).or_default().extend(serials);
         }
+
         Ok(Self {
             revoked: Arc::new(revoked),
             issuers,
@@ -255,6 +258,7 @@ fn find_signer(
         let key = PKey::public_key_from_der(ca.public_key().raw).ok()?;
         reparsed.as_ref()?.verify(&key).ok()
     };
+
     let algorithms = super::provider().signature_verification_algorithms;
     let message = list.tbs_cert_list.as_ref();
     let signature = &list.signature_value.data;
@@ -266,6 +270,7 @@ fn find_signer(
             .any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
             || is_signed_by_openssl(ca).unwrap_or(false)
     };
+
     let issuer = list.issuer();
     let name = Name::of(issuer);
     let mut named = cas
@@ -279,6 +284,7 @@ fn find_signer(
         }
         return Ok(signer.map(|ca| Name::of(ca.subject())));
     }
+
     if named.any(has_signed) {
         Ok(Some(name))
     } else {
@@ -306,6 +312,7 @@ impl Revocations {
             replaced: Vec::new(),
             valid: HashMap::new(),
         };
+
         while let Some(at) = valid.iter().position(|ca| {
             revocations.contains(&CertificateId::of(ca))
                 || (is_issued_by_any(ca, &revoked) && !is_issued_by_any(ca, &valid))
@@ -320,8 +327,10 @@ impl Revocations {
             }
             revoked.push(ca);
         }
+
         revoked.retain(|ca| !revocations.anchors.contains(&Name::of(ca.subject())));
         revocations.replaced = revoked.iter().map(|ca| ca.as_raw().into()).collect();
+
         for ca in &valid {
             let namesakes = revocations.valid.entry(Name::of(ca.subject()));
             namesakes.or_default().push(CertificateId::of(ca));

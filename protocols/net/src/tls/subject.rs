@@ -85,6 +85,7 @@ pub(super) fn text(value: &Any<'_>) -> Option<String> {
     if value.class() != Class::Universal {
         return None;
     }
+
     match value.tag() {
         Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::GeneralString => {
             String::from_utf8(value.data.to_vec()).ok()

@@ -52,6 +52,7 @@ impl OpensslClient {
     ) -> Result<Self, TlsError> {
         let mut builder = SslConnector::builder(SslMethod::tls_client())?;
         builder.set_min_proto_version(Some(SslVersion::TLS1_2))?;
+
         let mut store = X509StoreBuilder::new()?;
         // As with rustls, an intermediate CA may be the anchor.
         store.set_flags(X509VerifyFlags::PARTIAL_CHAIN)?;
@@ -59,6 +60,7 @@ impl OpensslClient {
             store.add_cert(authority)?;
         }
         builder.set_cert_store(store.build());
+
         if let Some(([own, issuers @ ..], key)) = identity {
             builder.set_certificate(&*X509::from_der(own)?)?;
             for issuer in issuers {
@@ -67,6 +69,7 @@ impl OpensslClient {
             builder.set_private_key(&*PKey::private_key_from_der(key.secret_der())?)?;
             builder.check_private_key()?;
         }
+
         let mut protocols = Vec::new();
         for name in alpn {
             protocols.push(u8::try_from(name.len()).unwrap_or(u8::MAX));
@@ -75,6 +78,7 @@ impl OpensslClient {
         if !protocols.is_empty() {
             builder.set_alpn_protos(&protocols)?;
         }
+
         Ok(Self(builder.build()))
     }
 

@@ -110,10 +110,12 @@ pub(super) fn builder(
             | SslOptions::NO_RENEGOTIATION
             | SslOptions::CIPHER_SERVER_PREFERENCE,
     );
+
     // Without `NO_AUTO_CHAIN`, a certificate that has no chain gets one from the truststore.
     builder.set_mode(SslMode::RELEASE_BUFFERS);
     // One read of the socket for a record, instead of one for its header and one for the rest.
     builder.set_read_ahead(true);
+
     // The cipher list is set before the certificate, because the list may set the security level.
     let ciphers = options.ciphers.as_deref().unwrap_or(MOSQUITTO_CIPHERS);
     builder.set_cipher_list(&format!("{ciphers}:{NEVER}"))?;
@@ -121,9 +123,11 @@ pub(super) fn builder(
     let generator = BigNum::from_u32(2)?;
     let group = Dh::from_pqg(prime, None, generator)?;
     builder.set_tmp_dh(&group)?;
+
     builder.set_session_id_context(b"mainstem")?;
     builder.set_session_cache_size(i32::from(SESSIONS_MAX));
     builder.set_num_tickets(1)?;
+
     if let Some(Certified { chain, key }) = certified {
         for (at, der) in chain.iter().enumerate() {
             let certificate = X509::from_der(der)?;
@@ -134,6 +138,7 @@ pub(super) fn builder(
         }
         builder.set_private_key(key)?;
     }
+
     Ok(builder)
 }
 
@@ -190,6 +195,7 @@ impl Contexts {
                 serve_keys(&mut builder, keys.clone())?;
             }
             builder.set_cert_store(store_of(&authorities)?.build());
+
             let issuers = issuers.clone();
             let revocations = revocations.clone();
             // The client's own certificate, at depth 0, is verified last.
@@ -206,6 +212,7 @@ impl Contexts {
             });
             Ok(builder.build())
         };
+
         let by_rule = [
             context(SslVerifyMode::NONE)?,
             context(SslVerifyMode::PEER)?,
