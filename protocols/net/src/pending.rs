@@ -158,10 +158,13 @@ impl Queues {
     }
 
     fn listener_of_oldest(&self, is_eligible: impl Fn(usize) -> bool) -> Option<usize> {
-        let queues = self.by_listener.iter().enumerate();
-        let queues = queues.filter(|(index, _)| is_eligible(*index));
-        let firsts = queues.filter_map(|(index, queue)| Some((queue.keys().next()?, index)));
-        firsts.min().map(|(_, index)| index)
+        self.by_listener
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| is_eligible(*index))
+            .filter_map(|(index, queue)| Some((queue.keys().next()?, index)))
+            .min()
+            .map(|(_, index)| index)
     }
 
     fn evict_oldest(&mut self, index: usize) -> bool {

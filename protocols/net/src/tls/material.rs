@@ -209,15 +209,13 @@ impl Material {
         let failed = error
             .iter()
             .map(|error| format!("failed to reload {error}"));
-        let expired = self
-            .files
-            .keystore
-            .iter()
-            .filter(|_| self.expires_in_s() < 0);
-        let expired = expired.map(|path| {
-            let path = path.display();
-            format!("a certificate of {path} has expired, so clients reject the node; see `mainstem cert renew --help`")
-        });
+        let expired = match &self.files.keystore {
+            Some(path) if self.expires_in_s() < 0 => Some(format!(
+                "a certificate of {} has expired, so clients reject the node; see `mainstem cert renew --help`",
+                path.display()
+            )),
+            _ => None,
+        };
         failed.chain(expired).collect()
     }
 
@@ -526,8 +524,8 @@ impl Snapshot {
         };
 
         let (own, served) = if let Some(options) = &files.openssl {
-            let key = PKey::private_key_from_der(der.secret_der());
-            let key = key.map_err(|_| key_file.error("the private key is corrupt"))?;
+            let key = PKey::private_key_from_der(der.secret_der())
+                .map_err(|_| key_file.error("the private key is corrupt"))?;
             let (own, chain) = chain_of(key.public_key_to_der().ok().as_deref())?;
             let certified = Certified { chain, key };
 

@@ -57,12 +57,14 @@ pub(super) fn text(value: &Any<'_>) -> Option<String> {
         }
         Tag::UniversalString => {
             let (units, rest) = value.data.as_chunks::<4>();
-            let chars = units
+            if !rest.is_empty() {
+                return None;
+            }
+
+            units
                 .iter()
-                .map(|unit| char::from_u32(u32::from_be_bytes(*unit)));
-            chars
-                .collect::<Option<String>>()
-                .filter(|_| rest.is_empty())
+                .map(|unit| char::from_u32(u32::from_be_bytes(*unit)))
+                .collect()
         }
         _ => subject::text(value),
     }

@@ -69,9 +69,11 @@ impl RecentRejections {
             new.count += old.count;
         } else if reports.len() >= REPORTS_MAX {
             let of_host = reports.iter().filter(|old| is_of_host(old)).count();
-            let oldest_of_host = reports.iter().rposition(is_of_host);
-            let own = oldest_of_host.filter(|_| of_host >= REPORTS_OF_HOST);
-            reports.remove(own.unwrap_or(REPORTS_MAX - 1));
+            let evicted = match reports.iter().rposition(is_of_host) {
+                Some(oldest_of_host) if of_host >= REPORTS_OF_HOST => oldest_of_host,
+                _ => REPORTS_MAX - 1,
+            };
+            reports.remove(evicted);
         }
 
         reports.push_front(new);

@@ -93,8 +93,12 @@ pub(super) fn text(value: &Any<'_>) -> Option<String> {
         Tag::T61String => Some(value.data.iter().copied().map(char::from).collect()),
         Tag::BmpString => {
             let (pairs, rest) = value.data.as_chunks();
+            if !rest.is_empty() {
+                return None;
+            }
+
             let units: Vec<_> = pairs.iter().copied().map(u16::from_be_bytes).collect();
-            String::from_utf16(&units).ok().filter(|_| rest.is_empty())
+            String::from_utf16(&units).ok()
         }
         _ => None,
     }

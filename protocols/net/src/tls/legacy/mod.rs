@@ -187,8 +187,11 @@ impl Contexts {
         revocations: &Arc<Revocations>,
     ) -> Result<Self, ErrorStack> {
         let issuers = Arc::<Issuers>::default();
-        let authorities = truststore.iter().map(|der| X509::from_der(der));
-        let authorities = authorities.collect::<Result<Vec<_>, _>>()?;
+        let authorities = truststore
+            .iter()
+            .map(|der| X509::from_der(der))
+            .collect::<Result<Vec<_>, _>>()?;
+
         let context = |mode: SslVerifyMode| -> Result<SslContext, ErrorStack> {
             let mut builder = builder(options, certified)?;
             if options.psk_file.is_some() {

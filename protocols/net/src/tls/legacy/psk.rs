@@ -50,9 +50,12 @@ impl PreSharedKeys {
 
     /// Digests the identities with their keys.
     pub(in crate::tls) fn digest(&self) -> Digest {
-        let entries = self.0.iter();
-        let entries = entries.map(|(identity, key)| [identity.as_bytes(), b"\n", key].concat());
-        digest_of_set(&entries.collect::<Vec<_>>())
+        let entries: Vec<_> = self
+            .0
+            .iter()
+            .map(|(identity, key)| [identity.as_bytes(), b"\n", key].concat())
+            .collect();
+        digest_of_set(&entries)
     }
 
     /// The identity as text, and its key.
