@@ -1,12 +1,14 @@
 //! The host's interface for replication streams, on the follower's side and on the leader's side.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use mainstem_log::{Ack, AppendError, AppendTicket, Partition, ReplicaAppend};
 use mainstem_metadata::SegmentState;
 use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, SegmentId};
 
-use super::Host;
-use crate::machine::leader::FollowRejection;
+use super::{Host, Hosted};
+use crate::machine::leader::{FollowRejection, Leader, LeaderEffect};
 
 /// The leader and the position that this node follows in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,12 +79,13 @@ impl Host {
         batches: Bytes,
     ) -> Result<AppendTicket, NotAppended> {
         let hosted = self.hosted(id).ok_or(NotAppended::NotFollowing)?;
-        let may = hosted.feed(self, segment, |replica, _| {
+        let may_ack = hosted.feed(self, segment, |replica, _| {
             (replica.ack().is_some(), Vec::new())
         });
-        if may != Some(true) {
+        if may_ack != Some(true) {
             return Err(NotAppended::NotFollowing);
         }
+
         // The log checks the segment, the epoch and the offset itself, in order with changes of its
         // role.
         let append = ReplicaAppend {
@@ -132,16 +135,9 @@ impl Host {
         leo: Offset,
     ) -> Result<(Partition, Offset), FollowRejection> {
         let hosted = self.hosted(id).ok_or(FollowRejection::NotLeading)?;
-        let hw = hosted.feed(self, segment, |replica, now| {
-            let Some(leader) = replica.leader_mut() else {
-                return (Err(FollowRejection::NotLeading), Vec::new());
-            };
-            match leader.follow(epoch, follower, leo, now) {
-                Ok(effects) => (Ok(leader.high_watermark()), effects),
-                Err(rejected) => (Err(rejected), Vec::new()),
-            }
-        });
-        let hw = hw.unwrap_or(Err(FollowRejection::NotLeading))?;
+        let hw = self.feed_leader(&hosted, segment, |leader, now| {
+            leader.follow(epoch, follower, leo, now)
+        })?;
         Ok((hosted.log().clone(), hw))
     }
 
@@ -158,11 +154,24 @@ impl Host {
         leo: Offset,
     ) -> Result<Offset, FollowRejection> {
         let hosted = self.hosted(id).ok_or(FollowRejection::NotLeading)?;
+        self.feed_leader(&hosted, segment, |leader, now| {
+            leader.ack(follower, leo, now)
+        })
+    }
+
+    /// Passes a follower's message to the leader's state machine of `segment`, and performs the
+    /// effects. Returns the high watermark after the message.
+    fn feed_leader(
+        &self,
+        hosted: &Hosted,
+        segment: SegmentId,
+        input: impl FnOnce(&mut Leader, Duration) -> Result<Vec<LeaderEffect>, FollowRejection>,
+    ) -> Result<Offset, FollowRejection> {
         let hw = hosted.feed(self, segment, |replica, now| {
             let Some(leader) = replica.leader_mut() else {
                 return (Err(FollowRejection::NotLeading), Vec::new());
             };
-            match leader.ack(follower, leo, now) {
+            match input(leader, now) {
                 Ok(effects) => (Ok(leader.high_watermark()), effects),
                 Err(rejected) => (Err(rejected), Vec::new()),
             }

@@ -10,6 +10,15 @@
 //! One stream carries all segments that one broker leads and the other follows. Neither side polls.
 //! Both are woken when their logs move ([`Moved`]), and when an image changes a local partition.
 //!
+//! # The path of an append
+//! 1. The leader's log moves. `Sender::log_moved` queues the segment, and `Sender::next_message`
+//!    puts its batches in an Append frame.
+//! 2. `FollowerStream::append` passes the batches to the follower's log.
+//! 3. The follower's log moves. `FollowerStream::queue_acks` reads the written offset, and
+//!    `FollowerStream::send_acks` sends it.
+//! 4. `Inbox::count_acks` passes the ack to the leader's state machine, where `Leader::ack` advances
+//!    the high watermark. The host passes that to the log, which completes the waiting appends.
+//!
 //! # Rules
 //! - Batches are appended only at the log end, in the followed segment and under the followed epoch
 //!   (R9). The log makes these checks itself, in order with changes of its role. After a mismatch,

@@ -154,7 +154,7 @@ impl Leader {
             }
         }
 
-        self.advance(now)
+        self.advance_high_watermark(now)
     }
 
     /// Returns the member that a rejected proposal would have added.

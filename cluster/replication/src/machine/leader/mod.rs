@@ -93,6 +93,24 @@ struct Progress {
     is_barred: bool,
 }
 
+impl Progress {
+    /// Records an acknowledgement of `leo`, which arrives while the leader's log ends at `log_end`.
+    fn note_ack(&mut self, leo: Offset, log_end: Offset, now: Duration) {
+        if leo > self.leo {
+            self.leo = leo;
+            self.moved = now;
+        }
+
+        if self.leo >= self.mark.0 {
+            self.caught_up = self.mark.1;
+            self.mark = (log_end, now);
+        }
+        if self.leo >= log_end {
+            self.caught_up = now;
+        }
+    }
+}
+
 /// The leader of one segment.
 #[derive(Clone, Debug)]
 pub struct Leader {
@@ -203,11 +221,12 @@ impl Leader {
             "R8: leader log offsets moved backwards: {ends:?} after {:?}",
             self.ends
         );
+
         if ends.log_end > self.ends.log_end {
             self.note_growth(ends.log_end, now);
         }
         self.ends = ends;
-        self.advance(now)
+        self.advance_high_watermark(now)
     }
 
     /// Starts the lag and stall clocks of the followers that were caught up until this append,
@@ -251,6 +270,20 @@ impl Leader {
         leo: Offset,
         now: Duration,
     ) -> Result<Vec<LeaderEffect>, FollowRejection> {
+        self.check_ack(follower, leo)?;
+
+        let mut effects = Vec::new();
+        let has_lost_records = self.note_progress(follower, leo, now)?;
+        if has_lost_records {
+            effects.push(LeaderEffect::ShorterThanAcked(follower));
+        }
+
+        effects.extend(self.advance_high_watermark(now));
+        Ok(effects)
+    }
+
+    /// Checks that this leader counts acknowledgements of `follower`, and has written up to `leo`.
+    fn check_ack(&self, follower: Member, leo: Offset) -> Result<(), FollowRejection> {
         if self.stopped || follower.broker == self.me.broker {
             return Err(FollowRejection::NotLeading);
         }
@@ -260,13 +293,7 @@ impl Leader {
         if leo > self.ends.log_end {
             return Err(FollowRejection::AboveLogEnd(self.ends.log_end));
         }
-        let shorter = self.note_progress(follower, leo, now)?;
-        let mut effects: Vec<_> = shorter
-            .then_some(LeaderEffect::ShorterThanAcked(follower))
-            .into_iter()
-            .collect();
-        effects.extend(self.advance(now));
-        Ok(effects)
+        Ok(())
     }
 
     /// Records the acknowledgement of the follower's newest incarnation (R10). Returns whether a
@@ -278,49 +305,46 @@ impl Leader {
         now: Duration,
     ) -> Result<bool, FollowRejection> {
         let log_end = self.ends.log_end;
-        let known = self.followers.get(&follower.broker).copied();
-        let fresh = Progress {
+        match self.followers.get_mut(&follower.broker) {
+            Some(progress) if progress.incarnation == follower.incarnation => {
+                progress.note_ack(leo, log_end, now);
+                Ok(false)
+            }
+            _ => self.note_new_incarnation(follower, leo, now),
+        }
+    }
+
+    /// Like [`Self::note_progress`], for an incarnation whose progress is not recorded. Fails if a
+    /// later incarnation has followed.
+    fn note_new_incarnation(
+        &mut self,
+        follower: Member,
+        leo: Offset,
+        now: Duration,
+    ) -> Result<bool, FollowRejection> {
+        let mut progress = Progress {
             incarnation: follower.incarnation,
             leo,
             moved: now,
             caught_up: self.began,
-            mark: (log_end, now),
+            mark: (self.ends.log_end, now),
             is_barred: false,
         };
-        let Some(mut progress) = known else {
-            self.followers.insert(follower.broker, fresh);
-            return Ok(false);
-        };
 
-        if progress.incarnation > follower.incarnation {
-            return Err(FollowRejection::StaleIncarnation(progress.incarnation));
-        }
-        if progress.incarnation < follower.incarnation {
-            let shorter = self.image.flush_always && leo < progress.leo;
-            let leo = if !Rule::ACKS_PER_INCARNATION.holds() {
-                leo.max(progress.leo)
-            } else {
-                leo
-            };
-            self.followers
-                .insert(follower.broker, Progress { leo, ..fresh });
-            return Ok(shorter);
-        }
+        let mut has_lost_records = false;
+        if let Some(known) = self.followers.get(&follower.broker) {
+            if known.incarnation > follower.incarnation {
+                return Err(FollowRejection::StaleIncarnation(known.incarnation));
+            }
 
-        if leo > progress.leo {
-            progress.leo = leo;
-            progress.moved = now;
-        }
-        if progress.leo >= progress.mark.0 {
-            progress.caught_up = progress.mark.1;
-            progress.mark = (log_end, now);
-        }
-        if progress.leo >= log_end {
-            progress.caught_up = now;
+            has_lost_records = self.image.flush_always && leo < known.leo;
+            if !Rule::ACKS_PER_INCARNATION.holds() {
+                progress.leo = leo.max(known.leo);
+            }
         }
 
         self.followers.insert(follower.broker, progress);
-        Ok(false)
+        Ok(has_lost_records)
     }
 
     /// Adopts the segment's record if the version is newer (R7, R17 (a)). The leader stops
@@ -336,15 +360,20 @@ impl Leader {
         if image.leader != self.me || image.state != SegmentState::Active {
             return self.stop();
         }
+
         self.image = image.clone();
         self.pending = None;
         for progress in self.followers.values_mut() {
             progress.is_barred = false;
         }
+
         // This broker still leads at a newer version, so a pending SealAndOpen can no longer be
         // applied (R30).
         let thawed = self.freeze.take().map(|_| LeaderEffect::Thawed);
-        thawed.into_iter().chain(self.advance(now)).collect()
+        thawed
+            .into_iter()
+            .chain(self.advance_high_watermark(now))
+            .collect()
     }
 
     /// Stops the leader, because the segment has left the chain, the segment is sealed, or this
@@ -381,18 +410,13 @@ impl Leader {
 
     /// Advances the high watermark (R12), and proposes a planned seal that was waiting for it
     /// (R28).
-    fn advance(&mut self, now: Duration) -> Vec<LeaderEffect> {
+    fn advance_high_watermark(&mut self, now: Duration) -> Vec<LeaderEffect> {
         if self.stopped {
             return Vec::new();
         }
 
         let mut effects = Vec::new();
-        let floor = self
-            .counted()
-            .into_iter()
-            .map(|member| self.leo_of(member))
-            .min()
-            .unwrap_or(self.hw);
+        let floor = self.lowest_counted_leo();
         if self.counts_enough() && floor > self.hw {
             // I-SEAL-6: the leader is a member itself, so the floor is never above its end.
             assert!(
@@ -406,6 +430,15 @@ impl Leader {
 
         effects.extend(self.seal_when_exposed(now));
         effects
+    }
+
+    /// Returns the offset up to which every member of the maximal ISR holds the records.
+    fn lowest_counted_leo(&self) -> Offset {
+        self.counted()
+            .into_iter()
+            .map(|member| self.leo_of(member))
+            .min()
+            .unwrap_or(self.hw)
     }
 
     /// Returns the maximal ISR, whose leos bound the high watermark (R12): the confirmed ISR, the

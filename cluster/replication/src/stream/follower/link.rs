@@ -35,12 +35,12 @@ pub(super) struct FollowerStream<'a, R> {
     by_segment: BTreeMap<SegmentId, PartitionId>,
     /// The appends that were passed to the log, in order, and the credit to return after each
     /// frame.
-    given: VecDeque<InFlightItem>,
+    writes: VecDeque<InFlightItem>,
     credit: Credit,
     sliced: SlicedFrame,
     /// The partitions that the leader or the log has rejected, which are retried at the next image
     /// or at `retry_at`.
-    stalled: BTreeSet<PartitionId>,
+    to_retry: BTreeSet<PartitionId>,
     retry_at: Option<Duration>,
     /// The partitions that lack the producer state at their segment's base offset.
     without_producer_state: VecDeque<PartitionId>,
@@ -110,10 +110,10 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
             moved: Arc::default(),
             followed: BTreeMap::new(),
             by_segment: BTreeMap::new(),
-            given: VecDeque::new(),
+            writes: VecDeque::new(),
             credit,
             sliced: SlicedFrame::new(&session.env),
-            stalled: BTreeSet::new(),
+            to_retry: BTreeSet::new(),
             retry_at: None,
             without_producer_state: VecDeque::new(),
             incoming: None,
@@ -134,33 +134,34 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
         receiver: &mut StreamReceiver,
         ids: &mut BTreeSet<PartitionId>,
     ) -> Option<StreamError> {
-        self.look_again(ids);
+        self.update_following(ids);
         loop {
             self.request_producer_state();
-            self.pass_frames();
+            self.release_written_frames();
             if let Err(end) = self.send_pending().await {
                 return (end != StreamEnd::Finished).then_some(StreamError::NotSent(end));
             }
+
             tokio::select! {
                 biased;
-                moved = self.moved.next() => self.have_moved(&moved),
+                moved = self.moved.next() => self.queue_acks(&moved),
                 changed = self.session.changed.next() => {
                     ids.extend(changed.iter().copied());
-                    self.look_again(&changed);
+                    self.update_following(&changed);
                 }
-                answer = front(&mut self.given) => self.answered(answer),
+                answer = oldest_append(&mut self.writes) => self.complete_append(answer),
                 installed = when(&mut self.installing) => {
                     self.installing = None;
                     self.installed(&installed);
                 }
                 () = until(&self.session.env, self.retry_at) => {
                     self.retry_at = None;
-                    let stalled = std::mem::take(&mut self.stalled);
-                    self.look_again(&stalled);
+                    let to_retry = std::mem::take(&mut self.to_retry);
+                    self.update_following(&to_retry);
                 }
                 message = receiver.recv() => {
                     let message = message?;
-                    if let Err(why) = self.take(message).await {
+                    if let Err(why) = self.handle_message(message).await {
                         return Some(why);
                     }
                 }
@@ -171,9 +172,9 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
     // === whom to follow ===
 
     /// Starts or stops following each of `ids`, as the host's current state requires.
-    fn look_again(&mut self, ids: &BTreeSet<PartitionId>) {
+    fn update_following(&mut self, ids: &BTreeSet<PartitionId>) {
         for id in ids {
-            self.stalled.remove(id);
+            self.to_retry.remove(id);
             let following = self
                 .session
                 .replicas
@@ -181,7 +182,7 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
                 .filter(|target| target.leader == self.session.leader);
             let before = self.followed.get(id).map(|followed| followed.segment);
             match (before, following) {
-                (Some(before), Some(now)) if before == now.segment => continue,
+                (Some(before), Some(position)) if before == position.segment => continue,
                 (Some(before), _) => {
                     self.forget(*id);
                     self.unfollows.push(before);
@@ -190,27 +191,27 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
             }
 
             if following.is_some() {
-                self.begin(*id);
+                self.start_following(*id);
             }
         }
     }
 
-    fn begin(&mut self, id: PartitionId) {
+    fn start_following(&mut self, id: PartitionId) {
         let replicas = &self.session.replicas;
         let Some(log) = replicas.log(id) else {
-            return self.stall(id, REJECTED_RETRY);
+            return self.retry_later(id, REJECTED_RETRY);
         };
         // The subscription comes first, so that no change is missed.
         let subscription = log.subscribe_moved(&self.moved);
-        let Some(now) = replicas.following(id) else {
-            return self.stall(id, REJECTED_RETRY);
+        let Some(position) = replicas.following(id) else {
+            return self.retry_later(id, REJECTED_RETRY);
         };
 
         let followed = Followed {
-            segment: now.segment,
-            epoch: now.epoch,
-            next: now.log_end,
-            acked: now.leo,
+            segment: position.segment,
+            epoch: position.epoch,
+            next: position.log_end,
+            acked: position.leo,
             high_watermark: Offset(-1),
             reported_hw: Offset(-1),
             in_flight: 0,
@@ -220,19 +221,19 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
             log,
             _subscription: subscription,
         };
-        self.by_segment.insert(now.segment, id);
+        self.by_segment.insert(position.segment, id);
         self.followed.insert(id, followed);
 
-        if now.needs_producer_state {
+        if position.needs_producer_state {
             self.without_producer_state.push_back(id);
             return;
         }
         self.follows.push(FollowOf {
             partition: id,
-            segment: now.segment,
-            epoch: now.epoch,
-            leo: now.leo,
-            log_end: now.log_end,
+            segment: position.segment,
+            epoch: position.epoch,
+            leo: position.leo,
+            log_end: position.log_end,
         });
     }
 
@@ -251,12 +252,12 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
 
     /// Stops following a partition, and retries after `pause`, or earlier if an image changes the
     /// partition.
-    fn stall(&mut self, id: PartitionId, pause: Duration) {
+    fn retry_later(&mut self, id: PartitionId, pause: Duration) {
         if let Some(followed) = self.followed.get(&id) {
             self.unfollows.push(followed.segment);
             self.forget(id);
         }
-        self.stalled.insert(id);
+        self.to_retry.insert(id);
         let at = self.session.env.now() + pause;
         self.retry_at = Some(self.retry_at.map_or(at, |before| before.min(at)));
     }
@@ -274,23 +275,23 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
 
         self.session.metrics.resumed.inc();
         let segment = followed.segment;
-        let now = self.session.replicas.following(id);
-        let Some(now) = now.filter(|now| now.segment == segment) else {
-            return self.stall(id, REJECTED_RETRY);
+        let position = self.session.replicas.following(id);
+        let Some(position) = position.filter(|position| position.segment == segment) else {
+            return self.retry_later(id, REJECTED_RETRY);
         };
 
         followed.is_broken = false;
         followed.is_resuming = true;
         followed.has_readers = false;
-        followed.next = now.log_end;
-        followed.acked = now.leo;
+        followed.next = position.log_end;
+        followed.acked = position.leo;
         self.follows.retain(|follow| follow.partition != id);
         self.follows.push(FollowOf {
             partition: id,
             segment,
             epoch: followed.epoch,
-            leo: now.leo,
-            log_end: now.log_end,
+            leo: position.leo,
+            log_end: position.log_end,
         });
     }
 
@@ -298,7 +299,7 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
 
     /// Queues acks for the partitions whose logs have moved. The offset is read after the log's
     /// notification (R11).
-    fn have_moved(&mut self, ids: &BTreeSet<PartitionId>) {
+    fn queue_acks(&mut self, ids: &BTreeSet<PartitionId>) {
         let replicas = &self.session.replicas;
         for id in ids {
             let Some(followed) = self.followed.get_mut(id) else {
@@ -308,6 +309,7 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
             let Some(leo) = replicas.written(*id, followed.segment) else {
                 continue;
             };
+
             if leo > followed.acked {
                 followed.acked = leo;
                 let segment = followed.segment;
@@ -317,34 +319,42 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
         }
     }
 
-    fn answered(&mut self, answer: Result<Appended, AppendError>) {
-        let Some(InFlightItem::Append { id, segment, .. }) = self.given.pop_front() else {
+    /// Handles the log's answer to the oldest append in flight.
+    fn complete_append(&mut self, answer: Result<Appended, AppendError>) {
+        let Some(InFlightItem::Append { id, segment, .. }) = self.writes.pop_front() else {
             return;
         };
         let followed = self.followed.get_mut(&id);
         let Some(followed) = followed.filter(|followed| followed.segment == segment) else {
             return;
         };
+
         followed.in_flight = followed.in_flight.saturating_sub(1);
         let is_broken = followed.is_broken;
         match answer {
-            Err(error) => self.not_appended(id, &error.into()),
+            Err(error) => self.handle_append_error(id, &error.into()),
             Ok(_) if is_broken => self.resume(id),
             Ok(_) => {}
         }
     }
 
     /// Releases the frames whose appends have all completed.
-    fn pass_frames(&mut self) {
-        while let Some(InFlightItem::Frame(bytes)) = self.given.front() {
+    fn release_written_frames(&mut self) {
+        while let Some(InFlightItem::Frame(bytes)) = self.writes.front() {
             self.credit.release(*bytes, self.session.env.now());
-            self.given.pop_front();
+            self.writes.pop_front();
         }
     }
 
     // === what is said ===
 
     async fn send_pending(&mut self) -> Result<(), StreamEnd> {
+        self.send_requests().await?;
+        self.send_acks().await
+    }
+
+    /// Sends the queued messages other than acks.
+    async fn send_requests(&mut self) -> Result<(), StreamEnd> {
         if std::mem::take(&mut self.has_unanswered_slice) {
             let answer = FollowerSays::SliceReceived;
             self.sender.send(answer.encode()).await?;
@@ -373,6 +383,11 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
             self.sender.send(want.encode()).await?;
         }
 
+        Ok(())
+    }
+
+    /// Sends the queued acks, and returns the credit that is due.
+    async fn send_acks(&mut self) -> Result<(), StreamEnd> {
         while let Some(credit) = self.credit.take(!self.acks.is_empty()) {
             let rest = self.acks.split_off(self.acks.len().min(SEGMENTS_MAX));
             let acks = std::mem::replace(&mut self.acks, rest);
@@ -385,8 +400,8 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
 
 /// Awaits the result of the oldest append that the log has received. Waits forever if there is
 /// none.
-async fn front(given: &mut VecDeque<InFlightItem>) -> Result<Appended, AppendError> {
-    match given.front_mut() {
+async fn oldest_append(writes: &mut VecDeque<InFlightItem>) -> Result<Appended, AppendError> {
+    match writes.front_mut() {
         Some(InFlightItem::Append { ticket, .. }) => ticket.await,
         Some(InFlightItem::Frame(_)) | None => std::future::pending().await,
     }

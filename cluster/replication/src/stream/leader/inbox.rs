@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The maximum number of queued requests. A correct follower has no more requests than segments.
-const ASKS_MAX: usize = 16 * SEGMENTS_MAX;
+const REQUESTS_MAX: usize = 16 * SEGMENTS_MAX;
 
 /// A request that waits for the sender.
 pub(super) enum FollowerRequest {
@@ -40,7 +40,7 @@ pub(super) struct Inbox {
 struct InboxState {
     /// The bytes that may still be sent. The value is negative after a long frame.
     credit: i64,
-    asks: VecDeque<FollowerRequest>,
+    requests: VecDeque<FollowerRequest>,
     /// The segments that are being sent.
     sent: BTreeMap<SegmentId, PartitionId>,
 }
@@ -55,7 +55,7 @@ impl Inbox {
             credit_max: credit,
             state: Mutex::new(InboxState {
                 credit,
-                asks: VecDeque::new(),
+                requests: VecDeque::new(),
                 sent: BTreeMap::new(),
             }),
             notify: Notify::new(),
@@ -73,29 +73,36 @@ impl Inbox {
     ) -> Result<(), StreamError> {
         while let Some(message) = receiver.recv().await {
             match FollowerSays::decode(message)? {
-                FollowerSays::Ack { credit, acks } => self.acks(replicas, credit, &acks)?,
+                FollowerSays::Ack { credit, acks } => self.count_acks(replicas, credit, &acks)?,
                 FollowerSays::Follow(all) => {
-                    self.ask(all.into_iter().map(FollowerRequest::Follow))?
+                    self.enqueue(all.into_iter().map(FollowerRequest::Follow))?
                 }
                 FollowerSays::Unfollow(all) => {
-                    self.ask(all.into_iter().map(FollowerRequest::Unfollow))?
+                    self.enqueue(all.into_iter().map(FollowerRequest::Unfollow))?
                 }
-                FollowerSays::Want(all) => self.ask(all.into_iter().map(FollowerRequest::Want))?,
+                FollowerSays::Want(all) => {
+                    self.enqueue(all.into_iter().map(FollowerRequest::Want))?
+                }
                 FollowerSays::Readers(all) => {
-                    self.ask(all.into_iter().map(FollowerRequest::Readers))?
+                    self.enqueue(all.into_iter().map(FollowerRequest::Readers))?
                 }
                 FollowerSays::SliceReceived => {
-                    self.ask(std::iter::once(FollowerRequest::SliceReceived))?
+                    self.enqueue(std::iter::once(FollowerRequest::SliceReceived))?
                 }
             }
         }
         Ok(())
     }
 
-    fn ask(&self, asks: impl Iterator<Item = FollowerRequest>) -> Result<(), StreamError> {
+    fn enqueue(&self, requests: impl Iterator<Item = FollowerRequest>) -> Result<(), StreamError> {
         let mut state = self.state.lock();
-        state.asks.extend(asks);
-        if state.asks.len() > ASKS_MAX {
+        state.requests.extend(requests);
+        self.wake_sender(&state)
+    }
+
+    /// Wakes the sender, or fails if too many requests wait for it.
+    fn wake_sender(&self, state: &InboxState) -> Result<(), StreamError> {
+        if state.requests.len() > REQUESTS_MAX {
             return Err(StreamError::TooManyRequests);
         }
         self.notify.notify_one();
@@ -104,35 +111,41 @@ impl Inbox {
 
     /// Counts acks for the incarnation that opened the stream (R10). Acks of segments that are no
     /// longer sent are late, and are ignored.
-    fn acks<R: Replicas>(
+    fn count_acks<R: Replicas>(
         &self,
         replicas: &R,
         credit: u32,
         acks: &[AckOf],
     ) -> Result<(), StreamError> {
-        let mut sent = Vec::with_capacity(acks.len());
+        let mut current = Vec::with_capacity(acks.len());
         {
             let mut state = self.state.lock();
             state.credit += i64::from(credit);
             if state.credit > self.credit_max {
                 return Err(StreamError::CreditNotUsed);
             }
-            sent.extend(acks.iter().filter_map(|ack| {
+
+            current.extend(acks.iter().filter_map(|ack| {
                 let id = state.sent.get(&ack.segment)?;
                 Some((*id, *ack))
             }));
         }
-        let rejected = sent.into_iter().filter_map(|(id, ack)| {
-            let counted = replicas.acked(id, ack.segment, self.follower, ack.leo);
-            let why = counted.err()?;
-            Some(FollowerRequest::Reject(ack.segment, why))
-        });
-        self.ask(rejected)
+
+        let mut state = self.state.lock();
+        for (id, ack) in current {
+            if let Err(why) = replicas.acked(id, ack.segment, self.follower, ack.leo) {
+                state
+                    .requests
+                    .push_back(FollowerRequest::Reject(ack.segment, why));
+            }
+        }
+
+        self.wake_sender(&state)
     }
 
     /// Takes the queued requests.
     pub(super) fn take(&self) -> VecDeque<FollowerRequest> {
-        std::mem::take(&mut self.state.lock().asks)
+        std::mem::take(&mut self.state.lock().requests)
     }
 
     /// Whether a frame may be begun.
@@ -146,7 +159,7 @@ impl Inbox {
     }
 
     /// Registers a segment as being sent, so that its acks are counted for the partition `id`.
-    pub(super) fn begin(&self, segment: SegmentId, id: PartitionId) {
+    pub(super) fn register(&self, segment: SegmentId, id: PartitionId) {
         self.state.lock().sent.insert(segment, id);
     }
 
@@ -156,7 +169,7 @@ impl Inbox {
     }
 
     /// Unregisters a segment that is no longer sent.
-    pub(super) fn end(&self, segment: SegmentId) -> Option<PartitionId> {
+    pub(super) fn unregister(&self, segment: SegmentId) -> Option<PartitionId> {
         self.state.lock().sent.remove(&segment)
     }
 }

@@ -81,7 +81,7 @@ pub(super) struct Sender<'a, R> {
     wanted: VecDeque<WantOf>,
     loading: Option<BoxFuture<'static, LoadedProducerState>>,
     producer_state: VecDeque<ProducerStateOf>,
-    next_turn: u64,
+    last_follow_id: u64,
 }
 
 /// The send state of one segment.
@@ -97,9 +97,9 @@ struct SentSegment {
     reported_hw: Offset,
     /// True if readers at the follower wait for each high watermark.
     has_readers: bool,
-    place: SendQueue,
+    queue: SendQueue,
     /// A number that distinguishes the reads for this Follow from the reads for an earlier one.
-    turn: u64,
+    follow_id: u64,
     _subscription: Subscription,
 }
 
@@ -117,7 +117,7 @@ enum SendQueue {
 /// The result of a read from disk.
 struct DiskRead {
     id: PartitionId,
-    turn: u64,
+    follow_id: u64,
     chunk: Result<Chunk, ReadError>,
     _memory: MemoryLease,
 }
@@ -161,14 +161,14 @@ impl<'a, R: Replicas> Sender<'a, R> {
             wanted: VecDeque::new(),
             loading: None,
             producer_state: VecDeque::new(),
-            next_turn: 0,
+            last_follow_id: 0,
         }
     }
 
     /// Sends until the stream ends.
     pub(super) async fn run(&mut self, stream: &StreamSender) -> StreamEnd {
         loop {
-            self.look();
+            self.handle_pending();
             match self.next_message() {
                 Some(message) => {
                     if let Err(end) = stream.send(message).await {
@@ -185,14 +185,16 @@ impl<'a, R: Replicas> Sender<'a, R> {
     }
 
     /// Processes the pending requests and notifications.
-    fn look(&mut self) {
-        for ask in self.inbox.take() {
-            self.answer(ask);
+    fn handle_pending(&mut self) {
+        for request in self.inbox.take() {
+            self.handle_request(request);
         }
+
         let changed = self.changed.take();
-        self.look_again(&changed);
+        self.recheck_leadership(&changed);
+
         let moved = self.moved.take();
-        self.have_moved(&moved);
+        self.logs_moved(&moved);
     }
 
     /// Waits until there may be something to send.
@@ -204,8 +206,8 @@ impl<'a, R: Replicas> Sender<'a, R> {
         tokio::select! {
             biased;
             () = self.inbox.notify.notified() => {}
-            ids = self.moved.next() => self.have_moved(&ids),
-            ids = self.changed.next() => self.look_again(&ids),
+            ids = self.moved.next() => self.logs_moved(&ids),
+            ids = self.changed.next() => self.recheck_leadership(&ids),
             fetched = when(&mut self.reading) => {
                 self.reading = None;
                 self.fetched = Some(fetched);
@@ -224,11 +226,11 @@ impl<'a, R: Replicas> Sender<'a, R> {
 
     // === what is followed ===
 
-    fn answer(&mut self, ask: FollowerRequest) {
-        match ask {
+    fn handle_request(&mut self, request: FollowerRequest) {
+        match request {
             FollowerRequest::Follow(follow) => self.follow(follow),
             FollowerRequest::Unfollow(segment) => {
-                if let Some(id) = self.inbox.end(segment) {
+                if let Some(id) = self.inbox.unregister(segment) {
                     self.sent.remove(&id);
                 }
                 self.parked.retain(|_, follow| follow.segment != segment);
@@ -242,12 +244,12 @@ impl<'a, R: Replicas> Sender<'a, R> {
                     && let Some(sent) = self.sent.get_mut(&id)
                 {
                     sent.has_readers = readers.has_readers;
-                    self.has_moved(id);
+                    self.log_moved(id);
                 }
             }
             FollowerRequest::SliceReceived => self.backlog.slice_received(self.leaders.env.now()),
             FollowerRequest::Reject(segment, why) => {
-                if let Some(id) = self.inbox.end(segment) {
+                if let Some(id) = self.inbox.unregister(segment) {
                     self.sent.remove(&id);
                     self.reject(segment, why);
                 }
@@ -261,7 +263,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
         let segment = (follow.segment, follow.epoch);
         let replicas = &self.leaders.replicas;
         match replicas.follow(id, segment, self.follower, follow.leo) {
-            Ok((log, _)) if log.epoch() == follow.epoch => self.begin(log, follow),
+            Ok((log, _)) if log.epoch() == follow.epoch => self.start_sending(log, follow),
             // The follower's image is newer than the local one, or the segment is still being
             // opened.
             Ok(_) | Err(FollowRejection::NotLeading) if self.parked.len() < FOLLOWED_MAX => {
@@ -272,7 +274,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
         }
     }
 
-    fn begin(&mut self, log: Partition, follow: FollowOf) {
+    fn start_sending(&mut self, log: Partition, follow: FollowOf) {
         let id = follow.partition;
         // The subscription comes first, so that no change is missed.
         let subscription = log.subscribe_moved(&self.moved);
@@ -281,8 +283,8 @@ impl<'a, R: Replicas> Sender<'a, R> {
             return self.reject(follow.segment, FollowRejection::AboveLogEnd(log_end));
         }
 
-        self.inbox.begin(follow.segment, id);
-        self.next_turn += 1;
+        self.inbox.register(follow.segment, id);
+        self.last_follow_id += 1;
         let sent = SentSegment {
             segment: follow.segment,
             epoch: follow.epoch,
@@ -291,8 +293,8 @@ impl<'a, R: Replicas> Sender<'a, R> {
             seen_log_end: log_end,
             reported_hw: Offset(-1),
             has_readers: false,
-            place: SendQueue::Idle,
-            turn: self.next_turn,
+            queue: SendQueue::Idle,
+            follow_id: self.last_follow_id,
             _subscription: subscription,
         };
         self.sent.insert(id, sent);
@@ -300,17 +302,17 @@ impl<'a, R: Replicas> Sender<'a, R> {
         if follow.log_end < log_end {
             self.enqueue(id);
         }
-        self.has_moved(id);
+        self.log_moved(id);
     }
 
     /// Stops sending the partitions that this node no longer leads, and retries the parked ones.
-    fn look_again(&mut self, ids: &BTreeSet<PartitionId>) {
+    fn recheck_leadership(&mut self, ids: &BTreeSet<PartitionId>) {
         for id in ids {
             let sent = self.sent.get(id).map(|sent| sent.segment);
             if let Some(segment) = sent
                 && !self.leaders.replicas.leads(*id, segment)
             {
-                self.end(*id, FollowRejection::NotLeading);
+                self.stop_sending(*id, FollowRejection::NotLeading);
             }
             if let Some(follow) = self.parked.remove(id) {
                 self.follow(follow);
@@ -321,11 +323,11 @@ impl<'a, R: Replicas> Sender<'a, R> {
     fn forget(&mut self, id: PartitionId) {
         self.parked.remove(&id);
         if let Some(sent) = self.sent.remove(&id) {
-            self.inbox.end(sent.segment);
+            self.inbox.unregister(sent.segment);
         }
     }
 
-    fn end(&mut self, id: PartitionId, why: FollowRejection) {
+    fn stop_sending(&mut self, id: PartitionId, why: FollowRejection) {
         if let Some(sent) = self.sent.get(&id) {
             let segment = sent.segment;
             self.forget(id);
@@ -340,40 +342,77 @@ impl<'a, R: Replicas> Sender<'a, R> {
 
     // === what has moved ===
 
-    fn have_moved(&mut self, ids: &BTreeSet<PartitionId>) {
+    fn logs_moved(&mut self, ids: &BTreeSet<PartitionId>) {
         for id in ids {
-            self.has_moved(*id);
+            self.log_moved(*id);
         }
     }
 
-    fn has_moved(&mut self, id: PartitionId) {
+    /// Queues the segment if its log has new batches, and schedules a new high watermark.
+    fn log_moved(&mut self, id: PartitionId) {
         let Some(sent) = self.sent.get_mut(&id) else {
             return;
         };
         let ends = sent.log.ends();
         if !sent.is_open() {
-            return self.end(id, FollowRejection::NotLeading);
+            return self.stop_sending(id, FollowRejection::NotLeading);
         }
-        if ends.log_end > sent.next && sent.place == SendQueue::Idle {
-            sent.place = SendQueue::Ready;
+
+        if ends.log_end > sent.next && sent.queue == SendQueue::Idle {
+            sent.queue = SendQueue::Ready;
             self.ready.push_back(id);
         }
+
         if ends.committed_end > sent.reported_hw {
-            self.unexposed.insert(id);
-            if sent.has_readers {
-                self.expose_at = Some(Duration::ZERO);
-            } else if self.expose_at.is_none() {
-                self.expose_at = Some(self.leaders.env.now() + EXPOSED_DELAY);
-            }
+            let has_readers = sent.has_readers;
+            self.schedule_high_watermark(id, has_readers);
+        }
+    }
+
+    /// Has a high watermark sent at once if readers wait for it. Otherwise batches get some time to
+    /// carry it.
+    fn schedule_high_watermark(&mut self, id: PartitionId, has_readers: bool) {
+        self.unexposed.insert(id);
+        if has_readers {
+            self.expose_at = Some(Duration::ZERO);
+        } else if self.expose_at.is_none() {
+            self.expose_at = Some(self.leaders.env.now() + EXPOSED_DELAY);
+        }
+    }
+
+    /// Cancels the message for a high watermark that batches carry.
+    fn unschedule_high_watermark(&mut self, id: PartitionId) {
+        self.unexposed.remove(&id);
+        if self.unexposed.is_empty() {
+            self.expose_at = None;
         }
     }
 
     // === what is sent ===
 
     fn next_message(&mut self) -> Option<Message> {
+        if let Some(message) = self.next_control_message() {
+            return Some(message);
+        }
+
+        if let Some(frame) = self.next_batches_in_window() {
+            self.hasten_high_watermarks();
+            return Some(frame);
+        }
+
+        let is_due = self
+            .expose_at
+            .is_some_and(|at| self.leaders.env.now() >= at);
+        if is_due { self.high_watermarks() } else { None }
+    }
+
+    /// Returns a message that goes before all batches: the backlog's marker, rejections, or a part
+    /// of a producer state.
+    fn next_control_message(&mut self) -> Option<Message> {
         if self.backlog.is_marker_due {
             return Some(self.marker());
         }
+
         if !self.rejected.is_empty() {
             let rest = self
                 .rejected
@@ -381,34 +420,31 @@ impl<'a, R: Replicas> Sender<'a, R> {
             let rejected = std::mem::replace(&mut self.rejected, rest);
             return Some(LeaderSays::Rejected(rejected).encode().into());
         }
-        if let Some(part) = self.producer_state.pop_front() {
-            return Some(LeaderSays::ProducerState(part).encode().into());
-        }
 
+        let part = self.producer_state.pop_front()?;
+        Some(LeaderSays::ProducerState(part).encode().into())
+    }
+
+    /// Returns the next batches if the window has room, and charges them to the window.
+    fn next_batches_in_window(&mut self) -> Option<Message> {
         let room = self.window.room();
         self.is_window_full = room.is_none();
-        if let Some(room) = room
-            && let Some(mut frame) = self.next_batches(room.min(FRAME_BYTES))
-        {
-            // The batches are shared with the log, so an empty last part carries their charge.
-            let charge = self.window.charge(frame.len());
-            frame.push_checked(charge.attach(Bytes::new()), None);
-            // High watermarks that are due soon follow this frame, and so need no write of their own.
-            let now = || self.leaders.env.now();
-            self.expose_at = self.expose_at.map(|at| {
-                if at <= now() + EXPOSED_DELAY / 2 {
-                    Duration::ZERO
-                } else {
-                    at
-                }
-            });
-            return Some(frame);
-        }
+        let mut frame = self.next_batches(room?.min(FRAME_BYTES))?;
 
-        let due = self
-            .expose_at
-            .is_some_and(|at| self.leaders.env.now() >= at);
-        if due { self.exposed() } else { None }
+        // The batches are shared with the log, so an empty last part carries their charge.
+        let charge = self.window.charge(frame.len());
+        frame.push_checked(charge.attach(Bytes::new()), None);
+        Some(frame)
+    }
+
+    /// Lets the high watermarks that are due soon follow the frame that is being sent, so that they
+    /// need no write of their own.
+    fn hasten_high_watermarks(&mut self) {
+        if let Some(at) = self.expose_at
+            && at <= self.leaders.env.now() + EXPOSED_DELAY / 2
+        {
+            self.expose_at = Some(Duration::ZERO);
+        }
     }
 
     /// Returns a live frame of at most `frame_bytes`, or else a slice of the backlog.
@@ -430,7 +466,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
     }
 
     /// Builds a message with the high watermarks that no batch has carried.
-    fn exposed(&mut self) -> Option<Message> {
+    fn high_watermarks(&mut self) -> Option<Message> {
         let mut exposed = Vec::new();
         while exposed.len() < SEGMENTS_MAX
             && let Some(id) = self.unexposed.pop_first()
@@ -440,15 +476,17 @@ impl<'a, R: Replicas> Sender<'a, R> {
             };
             let committed = sent.log.ends().committed_end;
             if !sent.is_open() {
-                self.end(id, FollowRejection::NotLeading);
+                self.stop_sending(id, FollowRejection::NotLeading);
                 continue;
             }
+
             sent.reported_hw = committed;
             exposed.push(ExposedOf {
                 segment: sent.segment,
                 high_watermark: committed,
             });
         }
+
         if self.unexposed.is_empty() {
             self.expose_at = None;
         }

@@ -59,7 +59,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
             return Ok(());
         };
         let Some(log) = self.session.replicas.log(id) else {
-            self.stall(id, REJECTED_RETRY);
+            self.retry_later(id, REJECTED_RETRY);
             return Ok(());
         };
 
@@ -84,8 +84,8 @@ impl<R: Replicas> FollowerStream<'_, R> {
         if self.followed.contains_key(&id) {
             self.forget(id);
             match installed.result {
-                Ok(()) => self.begin(id),
-                Err(_) => self.stall(id, REJECTED_RETRY),
+                Ok(()) => self.start_following(id),
+                Err(_) => self.retry_later(id, REJECTED_RETRY),
             }
         }
     }

@@ -12,30 +12,30 @@ use crate::{
 };
 
 impl<R: Replicas> FollowerStream<'_, R> {
-    pub(super) async fn take(&mut self, message: Bytes) -> Result<(), StreamError> {
+    pub(super) async fn handle_message(&mut self, message: Bytes) -> Result<(), StreamError> {
         let bytes = message.len();
         match LeaderSays::decode(message)? {
-            LeaderSays::Append(appends) => self.appends(bytes, appends).await,
+            LeaderSays::Append(appends) => self.append_frame(bytes, appends).await,
             LeaderSays::Exposed(exposed) => {
                 for exposed in exposed {
-                    self.exposed(exposed.segment, exposed.high_watermark);
+                    self.learn_high_watermark(exposed.segment, exposed.high_watermark);
                 }
                 Ok(())
             }
             LeaderSays::Rejected(rejected) => {
                 for rejected in rejected {
-                    self.rejected(rejected);
+                    self.handle_rejection(rejected);
                 }
                 Ok(())
             }
             LeaderSays::ProducerState(producer_state) => {
                 self.receive_producer_state(&producer_state)
             }
-            LeaderSays::Slice { is_last, bytes } => self.slice(is_last, &bytes).await,
+            LeaderSays::Slice { is_last, bytes } => self.receive_slice(is_last, &bytes).await,
         }
     }
 
-    async fn slice(&mut self, is_last: bool, slice: &[u8]) -> Result<(), StreamError> {
+    async fn receive_slice(&mut self, is_last: bool, slice: &[u8]) -> Result<(), StreamError> {
         self.has_unanswered_slice = true;
         self.sliced.push(slice)?;
         if !is_last {
@@ -45,20 +45,26 @@ impl<R: Replicas> FollowerStream<'_, R> {
         let frame = self.sliced.take();
         let bytes = frame.len();
         match LeaderSays::decode(frame)? {
-            LeaderSays::Append(appends) => self.appends(bytes, appends).await,
+            LeaderSays::Append(appends) => self.append_frame(bytes, appends).await,
             _ => Err(StreamError::InvalidSlices),
         }
     }
 
-    async fn appends(&mut self, bytes: usize, appends: Vec<AppendOf>) -> Result<(), StreamError> {
+    /// Charges a frame of `bytes` to the credit, and passes its appends to the log.
+    async fn append_frame(
+        &mut self,
+        bytes: usize,
+        appends: Vec<AppendOf>,
+    ) -> Result<(), StreamError> {
         self.credit.receive(bytes)?;
         for append in appends {
             self.append(append).await?;
         }
-        self.given.push_back(InFlightItem::Frame(bytes));
+        self.writes.push_back(InFlightItem::Frame(bytes));
         Ok(())
     }
 
+    /// Passes one segment's batches to the log. The ack follows once the log has moved.
     async fn append(&mut self, append: AppendOf) -> Result<(), StreamError> {
         let segment = append.segment;
         let Some(id) = self.by_segment.get(&segment).copied() else {
@@ -70,17 +76,12 @@ impl<R: Replicas> FollowerStream<'_, R> {
             return Err(StreamError::NoBatches { partition, segment });
         };
 
-        self.exposed(segment, append.high_watermark);
+        self.learn_high_watermark(segment, append.high_watermark);
         let Some(followed) = self.followed.get_mut(&id) else {
             return Ok(());
         };
-        if followed.is_broken {
-            return Ok(());
-        }
-        if append.at != followed.next {
-            if !followed.is_resuming {
-                self.resume(id);
-            }
+        if followed.is_broken || append.at != followed.next {
+            self.skip_append(id);
             return Ok(());
         }
 
@@ -93,26 +94,38 @@ impl<R: Replicas> FollowerStream<'_, R> {
         // can be committed.
         self.readers.extend(followed.readers_change(replicas));
 
-        let taken = replicas
+        let queued = replicas
             .append(id, segment, append.at, append.batches)
             .await;
-        match taken {
+        match queued {
             Ok(ticket) => {
                 followed.is_resuming = false;
                 followed.next = end;
                 followed.in_flight += 1;
-                self.given.push_back(InFlightItem::Append {
+                self.writes.push_back(InFlightItem::Append {
                     ticket,
                     id,
                     segment,
                 });
             }
-            Err(error) => self.not_appended(id, &error),
+            Err(error) => self.handle_append_error(id, &error),
         }
         Ok(())
     }
 
-    pub(super) fn not_appended(&mut self, id: PartitionId, error: &NotAppended) {
+    /// Handles an append that does not continue the followed segment. The segment is followed again,
+    /// unless that has begun already.
+    #[cold]
+    fn skip_append(&mut self, id: PartitionId) {
+        if let Some(followed) = self.followed.get(&id)
+            && !followed.is_broken
+            && !followed.is_resuming
+        {
+            self.resume(id);
+        }
+    }
+
+    pub(super) fn handle_append_error(&mut self, id: PartitionId, error: &NotAppended) {
         match error {
             NotAppended::Log(AppendError::NotAtEnd { .. }) => self.resume(id),
             // The replica is fenced, sealed or leading, and an image will show which.
@@ -123,7 +136,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
                 | AppendError::NoProducerState
                 | AppendError::Closed
                 | AppendError::Removed,
-            ) => self.stall(id, ROLE_RETRY),
+            ) => self.retry_later(id, ROLE_RETRY),
             NotAppended::Log(error) => {
                 tracing::warn!(
                     partition = %self.session.replicas.partition_name(id),
@@ -131,12 +144,12 @@ impl<R: Replicas> FollowerStream<'_, R> {
                     %error,
                     "failed to append records from the leader"
                 );
-                self.stall(id, REJECTED_RETRY);
+                self.retry_later(id, REJECTED_RETRY);
             }
         }
     }
 
-    fn exposed(&mut self, segment: SegmentId, high_watermark: Offset) {
+    fn learn_high_watermark(&mut self, segment: SegmentId, high_watermark: Offset) {
         let Some(id) = self.by_segment.get(&segment).copied() else {
             return;
         };
@@ -146,7 +159,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
         }
     }
 
-    fn rejected(&mut self, rejected: RejectedOf) {
+    fn handle_rejection(&mut self, rejected: RejectedOf) {
         let Some(id) = self.by_segment.get(&rejected.segment).copied() else {
             return;
         };
@@ -156,6 +169,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
             why = %rejected.why,
             "leader rejected replication request"
         );
+
         // A leader rejects a request for producer state instead of waiting until it leads, so that
         // request is retried soon.
         let incoming = self.incoming.as_ref();
@@ -165,6 +179,6 @@ impl<R: Replicas> FollowerStream<'_, R> {
             REJECTED_RETRY
         };
         self.forget(id);
-        self.stall(id, pause);
+        self.retry_later(id, pause);
     }
 }

@@ -39,7 +39,7 @@ pub(super) struct Backlog {
     in_flight: VecDeque<SentSlice>,
     /// True after a frame was sent whole. An empty slice must follow, whose answer times the frame.
     pub(super) is_marker_due: bool,
-    progress: Progress,
+    progress: CatchUpProgress,
 }
 
 /// An Append frame that is not sent completely yet.
@@ -54,14 +54,14 @@ struct BacklogFrame {
 /// A segment that has batches in a [`BacklogFrame`]. Its later batches must not overtake the frame.
 struct FramedSegment {
     id: PartitionId,
-    turn: u64,
+    follow_id: u64,
     /// True if the batches reach the log end.
     is_complete: bool,
 }
 
 /// The records of the lagging segments in the present period.
 #[derive(Default)]
-struct Progress {
+struct CatchUpProgress {
     sent: i64,
     appended: i64,
     period_end: Duration,
@@ -78,7 +78,7 @@ impl Backlog {
             limit: DelayLimit::new(),
             in_flight: VecDeque::new(),
             is_marker_due: false,
-            progress: Progress::default(),
+            progress: CatchUpProgress::default(),
         }
     }
 
@@ -96,11 +96,11 @@ impl Backlog {
             return;
         }
 
-        let Progress { sent, appended, .. } = self.progress;
+        let CatchUpProgress { sent, appended, .. } = self.progress;
         self.limit.set_losing(sent < appended + appended / 2);
-        self.progress = Progress {
+        self.progress = CatchUpProgress {
             period_end: now + PROGRESS_PERIOD,
-            ..Progress::default()
+            ..CatchUpProgress::default()
         };
     }
 }
@@ -123,10 +123,10 @@ impl<R: Replicas> Sender<'_, R> {
             && replicas.may_send_slices();
 
         if is_lagging {
-            sent.place = SendQueue::Lagging;
+            sent.queue = SendQueue::Lagging;
             self.backlog.waiting.push_back(id);
         } else {
-            sent.place = SendQueue::Ready;
+            sent.queue = SendQueue::Ready;
             self.ready.push_back(id);
         }
     }
@@ -194,7 +194,7 @@ impl<R: Replicas> Sender<'_, R> {
         {
             // A partition that was followed again may be queued twice.
             let sent = self.sent.get_mut(&id);
-            let Some(sent) = sent.filter(|sent| sent.place == SendQueue::Lagging) else {
+            let Some(sent) = sent.filter(|sent| sent.queue == SendQueue::Lagging) else {
                 continue;
             };
 
@@ -204,7 +204,7 @@ impl<R: Replicas> Sender<'_, R> {
             }
             match sent.tail(room, parts.is_empty()) {
                 TailRead::Some(chunk) => {
-                    sent.place = SendQueue::InBacklogFrame;
+                    sent.queue = SendQueue::InBacklogFrame;
                     let chunk_bytes = chunk.bytes;
                     if let Some(part) = self.backlog_part(id, chunk) {
                         self.leaders.metrics.sent_tail.inc_by(chunk_bytes as u64);
@@ -212,9 +212,9 @@ impl<R: Replicas> Sender<'_, R> {
                         parts.push(part);
                     }
                 }
-                TailRead::Nothing => sent.place = SendQueue::Idle,
+                TailRead::Nothing => sent.queue = SendQueue::Idle,
                 TailRead::Behind if parts.is_empty() => {
-                    sent.place = SendQueue::InBacklogFrame;
+                    sent.queue = SendQueue::InBacklogFrame;
                     self.backlog.reading = self.read_from_disk(id);
                     return;
                 }
@@ -250,10 +250,10 @@ impl<R: Replicas> Sender<'_, R> {
 
         let segment = FramedSegment {
             id,
-            turn: sent.turn,
+            follow_id: sent.follow_id,
             is_complete: chunk.next >= log_end,
         };
-        Some((self.advance(id, chunk)?, segment))
+        Some((self.mark_sent(id, chunk)?, segment))
     }
 
     fn begin_backlog_frame(&mut self, parts: Vec<(FramePart, FramedSegment)>) {
@@ -282,12 +282,12 @@ impl<R: Replicas> Sender<'_, R> {
 
         for segment in framed.segments {
             let sent = self.sent.get_mut(&segment.id);
-            let Some(sent) = sent.filter(|sent| sent.turn == segment.turn) else {
+            let Some(sent) = sent.filter(|sent| sent.follow_id == segment.follow_id) else {
                 continue;
             };
             if segment.is_complete {
-                sent.place = SendQueue::Idle;
-                self.has_moved(segment.id);
+                sent.queue = SendQueue::Idle;
+                self.log_moved(segment.id);
             } else {
                 self.enqueue(segment.id);
             }

@@ -50,10 +50,12 @@ impl<R: Replicas> Sender<'_, R> {
                 return Some(frame);
             }
         }
+
         if let Some(frame) = self.tail_frame(frame_bytes) {
             self.tail_frames = self.tail_frames.saturating_add(1);
             return Some(frame);
         }
+
         // The partitions that were ready may all have turned out to be behind.
         let fetched = self.fetched.take()?;
         self.tail_frames = 0;
@@ -70,9 +72,10 @@ impl<R: Replicas> Sender<'_, R> {
         {
             // A partition that was followed again may be queued twice.
             let sent = self.sent.get_mut(&id);
-            let Some(sent) = sent.filter(|sent| sent.place == SendQueue::Ready) else {
+            let Some(sent) = sent.filter(|sent| sent.queue == SendQueue::Ready) else {
                 continue;
             };
+
             let room = frame_bytes - bytes - AROUND_BYTES;
             let room = if self.ready.is_empty() {
                 room
@@ -83,19 +86,20 @@ impl<R: Replicas> Sender<'_, R> {
                 TailRead::Some(chunk) => {
                     bytes += AROUND_BYTES + chunk.bytes;
                     self.leaders.metrics.sent_tail.inc_by(chunk.bytes as u64);
-                    parts.extend(self.advance(id, chunk));
+                    parts.extend(self.mark_sent(id, chunk));
                 }
                 TailRead::NoRoom => {
                     self.ready.push_front(id);
                     break;
                 }
-                TailRead::Nothing => sent.place = SendQueue::Idle,
+                TailRead::Nothing => sent.queue = SendQueue::Idle,
                 TailRead::Behind => {
-                    sent.place = SendQueue::Behind;
+                    sent.queue = SendQueue::Behind;
                     self.behind.push_back(id);
                 }
             }
         }
+
         frame(parts)
     }
 
@@ -103,23 +107,26 @@ impl<R: Replicas> Sender<'_, R> {
     fn fetched_frame(&mut self, fetched: DiskRead) -> Option<Message> {
         let id = fetched.id;
         let chunk = self.chunk_of(fetched, SendQueue::Behind)?;
-        frame(vec![self.advance(id, chunk)?])
+        frame(vec![self.mark_sent(id, chunk)?])
     }
 
-    /// Returns the batches of a read from disk, if it has any and its segment is still in `place`.
-    pub(super) fn chunk_of(&mut self, fetched: DiskRead, place: SendQueue) -> Option<Chunk> {
+    /// Returns the batches of a read from disk, if it has any and its segment is still in `queue`.
+    pub(super) fn chunk_of(&mut self, fetched: DiskRead, queue: SendQueue) -> Option<Chunk> {
         let DiskRead {
-            id, turn, chunk, ..
+            id,
+            follow_id,
+            chunk,
+            ..
         } = fetched;
         let sent = self
             .sent
             .get_mut(&id)
-            .filter(|sent| sent.turn == turn && sent.place == place)?;
+            .filter(|sent| sent.follow_id == follow_id && sent.queue == queue)?;
 
         match chunk {
             Ok(chunk) if chunk.batches.is_empty() => {
-                sent.place = SendQueue::Idle;
-                self.has_moved(id);
+                sent.queue = SendQueue::Idle;
+                self.log_moved(id);
                 None
             }
             Ok(chunk) => {
@@ -136,7 +143,7 @@ impl<R: Replicas> Sender<'_, R> {
                     %error,
                     "failed to read log for follower"
                 );
-                self.end(id, FollowRejection::NotLeading);
+                self.stop_sending(id, FollowRejection::NotLeading);
                 None
             }
         }
@@ -144,7 +151,7 @@ impl<R: Replicas> Sender<'_, R> {
 
     /// Records a chunk as sent, and returns its part of a frame. Returns `None` if the chunk is not
     /// the expected one.
-    pub(super) fn advance(&mut self, id: PartitionId, chunk: Chunk) -> Option<FramePart> {
+    pub(super) fn mark_sent(&mut self, id: PartitionId, chunk: Chunk) -> Option<FramePart> {
         let sent = self.sent.get_mut(&id)?;
         let is_long = chunk.bytes >= FileSender::WORTH_BYTES;
         let stored = is_long.then(|| sent.log.fresh_at(sent.next)).flatten();
@@ -153,18 +160,12 @@ impl<R: Replicas> Sender<'_, R> {
         // This check follows the read, because only batches read before the next segment began
         // belong to this segment.
         if !sent.is_open() {
-            self.end(id, FollowRejection::NotLeading);
+            self.stop_sending(id, FollowRejection::NotLeading);
             return None;
         }
         if chunk.bytes > BATCHES_BYTES_MAX || first_offset(&chunk) != Some(sent.next) {
-            tracing::error!(
-                partition = %self.leaders.replicas.partition_name(id),
-                at = %sent.next,
-                bytes = chunk.bytes,
-                "cannot replicate to follower: offset is not at a batch boundary, or the batch is \
-                 too large"
-            );
-            self.end(id, FollowRejection::NotLeading);
+            let at = sent.next;
+            self.reject_chunk(id, at, chunk.bytes);
             return None;
         }
 
@@ -177,18 +178,28 @@ impl<R: Replicas> Sender<'_, R> {
         sent.reported_hw = ends.committed_end;
         sent.seen_log_end = ends.log_end;
 
-        match sent.place {
+        match sent.queue {
             // The backlog queues the segment again once the frame is sent.
             SendQueue::InBacklogFrame => {}
             _ if ends.log_end > sent.next => self.enqueue(id),
-            _ => sent.place = SendQueue::Idle,
+            _ => sent.queue = SendQueue::Idle,
         }
 
-        self.unexposed.remove(&id);
-        if self.unexposed.is_empty() {
-            self.expose_at = None;
-        }
+        self.unschedule_high_watermark(id);
         Some(part)
+    }
+
+    /// Stops sending a segment whose next `bytes`, from the offset `at`, cannot go in a frame.
+    #[cold]
+    fn reject_chunk(&mut self, id: PartitionId, at: Offset, bytes: usize) {
+        tracing::error!(
+            partition = %self.leaders.replicas.partition_name(id),
+            %at,
+            bytes,
+            "cannot replicate to follower: offset is not at a batch boundary, or the batch is too \
+             large"
+        );
+        self.stop_sending(id, FollowRejection::NotLeading);
     }
 }
 

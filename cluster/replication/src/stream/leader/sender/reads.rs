@@ -20,7 +20,7 @@ impl<R: Replicas> Sender<'_, R> {
             && let Some(id) = self.behind.pop_front()
         {
             let sent = self.sent.get(&id);
-            if sent.is_some_and(|sent| sent.place == SendQueue::Behind) {
+            if sent.is_some_and(|sent| sent.queue == SendQueue::Behind) {
                 self.reading = self.read_from_disk(id);
             }
         }
@@ -31,7 +31,7 @@ impl<R: Replicas> Sender<'_, R> {
         let sent = self.sent.get(&id)?;
         let log = sent.log.clone();
         let from = sent.next;
-        let turn = sent.turn;
+        let follow_id = sent.follow_id;
 
         // An in-sync follower holds back the high watermark, so its reads must not be throttled.
         let throttle = self.leaders.throttle.clone();
@@ -50,7 +50,7 @@ impl<R: Replicas> Sender<'_, R> {
             }
             DiskRead {
                 id,
-                turn,
+                follow_id,
                 chunk,
                 _memory: memory,
             }
