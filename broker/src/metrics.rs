@@ -78,6 +78,7 @@ pub(crate) fn start(core: &Arc<Core>, groups: Option<&Groups>) -> Result<(), pro
             stop.run_until_cancelled(refresh).await;
         });
     }
+
     let mut traffic = Sampler::register(core)?;
     let task_core = core.clone();
     let groups = groups.cloned();
@@ -107,6 +108,7 @@ async fn refresh_lag(core: Arc<Core>, groups: Groups, total: IntGaugeVec, by_top
         let share_count = ids.len();
         let reading = Box::pin(read_shares(&groups, ids, &mut shares));
         let _ = core.env.timeout(REFRESH_INTERVAL, reading).await;
+
         let mut remote = groups.committed_partitions();
         remote.extend(shares.values().flatten().map(|offset| offset.partition));
         remote.sort_unstable();
@@ -114,15 +116,18 @@ async fn refresh_lag(core: Arc<Core>, groups: Groups, total: IntGaugeVec, by_top
         remote.retain(|id| !core.reads_here(*id));
         let asked = u32::try_from(remote.len() + share_count).unwrap_or(u32::MAX);
         let pause = REFRESH_INTERVAL + END_REQUEST_PAUSE * asked;
+
         let mut ends = BTreeMap::new();
         // A leader that hangs must not freeze the lag of every group.
         let asking = Box::pin(ask_ends(&core, remote, &mut ends));
         let _ = core.env.timeout(pause, asking).await;
+
         let mut lags = groups.lag_by_topic(&ends);
         for (id, offsets) in shares.iter().filter(|(_, offsets)| !offsets.is_empty()) {
             lags.push(groups.lag_of(id, offsets.clone(), &ends));
         }
         lags.sort_unstable();
+
         total.reset();
         by_topic.reset();
         let mut room = TOPIC_LAGS_MAX;
@@ -135,6 +140,7 @@ async fn refresh_lag(core: Arc<Core>, groups: Groups, total: IntGaugeVec, by_top
             }
             room = room.saturating_sub(topics.len());
         }
+
         core.env.sleep_until_tick(pause).await;
     }
 }
@@ -283,6 +289,7 @@ impl Gauges {
         self.gateways.refresh(core, &image);
         self.disk.refresh(core);
         self.partitions_failed.set(count(core.failed_count()));
+
         let labelled: HashSet<_> = image
             .topics
             .values()
@@ -294,6 +301,7 @@ impl Gauges {
         self.partitions.set(count(stored.partitions));
         self.log_bytes.set(count(bytes));
         self.segments.set(count(stored.segments));
+
         self.topic_bytes.reset();
         for (topic, size) in stored.bytes_by_topic {
             if let Some(topic) = image
@@ -306,6 +314,7 @@ impl Gauges {
             }
         }
         self.groups.set(count(groups.map_or(0, Groups::count)));
+
         let health = core.metadata.health();
         let quorum = core.metadata.status();
         self.metadata_leader.set(i64::from(quorum.leader.is_some()));
@@ -316,6 +325,7 @@ impl Gauges {
         self.metadata_term.set(count(health.term));
         let voters = quorum.members.iter().filter(|member| member.voter);
         self.metadata_voters.set(count(voters.count()));
+
         self.lag_bytes.reset();
         self.lag_seconds.reset();
         for (follower, lag) in core.replication.lags() {

@@ -145,6 +145,7 @@ impl Sampler {
             else {
                 continue;
             };
+
             let end = base;
             let bytes = 0;
             let last = self
@@ -152,6 +153,7 @@ impl Sampler {
                 .get(&id)
                 .copied()
                 .unwrap_or(CountedPosition { end, base, bytes });
+
             let end = partition.ends().log_end;
             // The estimate is exact when counted from the base of a segment.
             let since_last_base = partition.estimate_bytes(last.base, end);
@@ -161,6 +163,7 @@ impl Sampler {
                 partition.estimate_bytes(base, end)
             };
             self.marks.insert(id, CountedPosition { end, base, bytes });
+
             let records = image.count_offsets(id, last.end..end).unsigned_abs();
             let bytes = since_last_base.saturating_sub(last.bytes);
             if records > 0 || bytes > 0 {
@@ -169,6 +172,7 @@ impl Sampler {
                 amounts.bytes[0] += bytes;
             }
         }
+
         added
     }
 
@@ -190,6 +194,7 @@ impl Sampler {
                 let _ = self.bytes.remove_label_values(&[name.as_str(), direction]);
             }
         }
+
         for (id, name) in &first {
             let amounts = added.get(id).copied().unwrap_or_default();
             for (index, direction) in DIRECTIONS.into_iter().enumerate() {
@@ -200,6 +205,7 @@ impl Sampler {
                 self.bytes.with_label_values(&labels).inc_by(bytes);
             }
         }
+
         self.labelled = first;
     }
 }

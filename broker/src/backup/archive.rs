@@ -259,6 +259,7 @@ impl Descriptor {
         if let Some(format) = format.filter(|format| *format != FORMAT) {
             return Err(damaged(key, newer_format(format)));
         }
+
         let json = fields.next().and_then(|rest| rest.strip_suffix("]\n"));
         let json = json.filter(|json| format.and(crc) == Some(crc32c::crc32c(json.as_bytes())));
         let decoded = json.and_then(|json| serde_json::from_str::<Self>(json).ok());
@@ -406,6 +407,7 @@ impl Archive {
             }
         }
         let catalog = catalog.ok_or_else(|| backup.damaged(&backup.state, "of another backup"))?;
+
         let mut partitions = Partitions::new();
         let mut bytes = 0;
         let data: &dyn Store = &state.data;
@@ -420,6 +422,7 @@ impl Archive {
                 Ok(())
             }
         };
+
         for name in &backup.manifests {
             let key = Key::parse(name).ok_or_else(|| backup.damaged(name, "not a manifest"))?;
             let id = key.partition;
@@ -428,6 +431,7 @@ impl Archive {
                 leave_out(whole, None)?;
                 continue;
             }
+
             let listed = match backup.stored(data, name).await {
                 Ok(listed) => listed,
                 Err(error) => {
@@ -435,6 +439,7 @@ impl Archive {
                     continue;
                 }
             };
+
             let mut entries = Vec::new();
             let mut is_partial = (backup.info.missing.iter())
                 .any(|range| range.topic == whole.topic && range.partition == whole.partition);
@@ -450,6 +455,7 @@ impl Archive {
                 }
                 progress(bytes);
             }
+
             partitions.insert(
                 id,
                 Stored {
@@ -459,6 +465,7 @@ impl Archive {
                 },
             );
         }
+
         Ok(Verified {
             catalog,
             partitions,

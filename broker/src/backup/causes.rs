@@ -84,6 +84,7 @@ impl Causes {
         topic_id: impl Fn(&str) -> Option<TopicId>,
     ) -> bool {
         self.left_out.extend(window);
+
         let mut read: BTreeMap<PartitionId, Offset> = BTreeMap::new();
         let mut newest: BTreeMap<&[u8], Offset> = BTreeMap::new();
         for ((id, first), sent) in &self.ended {
@@ -105,6 +106,7 @@ impl Causes {
                 }
             }
         }
+
         let is_replaced = |earlier: &Sent| {
             newest
                 .get(earlier.key.as_slice())
@@ -127,6 +129,7 @@ impl Causes {
             }
         }
         self.left_out.reverse();
+
         !producers.is_empty()
     }
 }

@@ -191,6 +191,7 @@ impl Copier<'_> {
             .as_ref()
             .map_or_else(Vec::new, |found| found.2.clone());
         self.keep_reusable(&mut entries, record, cut, &listing);
+
         if self.is_first_round {
             Box::pin(self.drop_small_if_sound(id, cut, &mut entries)).await?;
         }
@@ -201,6 +202,7 @@ impl Copier<'_> {
             entries.pop();
         }
         let mut corrupt = Box::pin(self.still_corrupt(id, cut, &mut entries)).await?;
+
         let from = entries.last().map_or(Offset::ZERO, |entry| entry.end);
         let mut seq = listing
             .objects
@@ -210,6 +212,7 @@ impl Copier<'_> {
         let mut source = Source::open(self.core, id, cut, from).await?;
         let mut filling: Option<Pack> = None;
         let mut ranges_passed = 0;
+
         while let Some(batches) = source.next_batches().await? {
             for (header, bytes) in batches {
                 let passed = source
@@ -222,6 +225,7 @@ impl Copier<'_> {
                     _ if follows_corrupt => PROVISIONAL,
                     tag => tag,
                 };
+
                 if let Some(full) = filling.take_if(|pack| !pack.takes(tag, &header)) {
                     entries.push(self.put_pack(id, seq, full).await?);
                     if entries.len().is_multiple_of(PACKS_PER_MANIFEST) {
@@ -236,6 +240,7 @@ impl Copier<'_> {
         if let Some(last) = filling {
             entries.push(self.put_pack(id, seq, last).await?);
         }
+
         let image = if from < cut.end() {
             newest_image(self.core).await?
         } else {
@@ -252,6 +257,7 @@ impl Copier<'_> {
             Some((key, start, known)) if start == log_start && known == entries => Some(key),
             _ => Some(self.put_manifest(id, seq, &entries, log_start).await?),
         };
+
         let is_disturbed = image.partition(id).is_none_or(|now| {
             let mut compacted = now.segments.iter().filter(|segment| is_cleaned(segment));
             compacted.any(|segment| {
@@ -259,6 +265,7 @@ impl Copier<'_> {
                     && tag_at(record, segment.base) != segment.id.0.as_u128()
             })
         });
+
         corrupt.extend(source.corrupt);
         self.job.update(|status| status.done += 1);
         Ok(Copied {
@@ -408,6 +415,7 @@ impl Copier<'_> {
             hasher.finish()
         };
         let digest = env.blocking("backup-pack", hash).await;
+
         let entry = Entry {
             id: SegmentId(Uuid::from_u128(key.id.as_u128() ^ pack.tag)),
             base: pack.base,
@@ -422,6 +430,7 @@ impl Copier<'_> {
             index: Part::of(&[]),
             dictionary: Part::of(&[]),
         };
+
         let mut upload = self.data.upload(&key.to_string()).await?;
         upload.write(entry.header()).await?;
         for piece in batches.chunks(CHUNK_BYTES as usize) {
@@ -430,6 +439,7 @@ impl Copier<'_> {
             self.job.update(|status| status.bytes += piece.len() as u64);
         }
         upload.finish().await?;
+
         self.has_packs.store(true, atomic::Ordering::Relaxed);
         Ok(entry)
     }

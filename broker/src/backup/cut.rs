@@ -97,11 +97,13 @@ impl Cut {
         let mut commits = Commits::default();
         let mut groups = Followed::new(Store::Offsets.topic_name());
         let mut offsets = Offsets::default();
+
         // Most of both topics is read before the first window, which keeps the window short.
         groups
             .read(core, &mut |id, record| offsets.apply(id, &record, None))
             .await?;
         states.read_commits(core, &mut commits).await?;
+
         let deadline = *deadline.get_or_insert(core.env.now() + CUT_WAIT_MAX);
         let (mut partitions, window, mut positions) = loop {
             check_time(core, deadline)?;
@@ -122,6 +124,7 @@ impl Cut {
         for (_, spans) in window {
             hold(&mut partitions, spans);
         }
+
         let mut ahead = groups.clone();
         let causes = &mut offsets.causes;
         // Only a commit with group offsets is known to have read anything.
@@ -138,12 +141,14 @@ impl Cut {
                 .await?;
             may_lack_causes = causes.add(window, &mut partitions, |name| topic_id(core, name));
         }
+
         positions.extend(groups.next.clone());
         groups
             .read(core, &mut |id, record| {
                 offsets.apply(id, &record, Some(&partitions))
             })
             .await?;
+
         let image = newest_image(core).await?;
         if positions
             .iter()
@@ -151,6 +156,7 @@ impl Cut {
         {
             return Ok(None);
         }
+
         let newest = offsets.newest.into_iter();
         let chunks = newest.flat_map(|(index, values)| values.into_chunks(Store::Offsets, index.0));
         Ok(Some(Self {

@@ -186,9 +186,11 @@ pub(super) async fn raise(core: &Core, catalog: &Catalog) -> Result<Vec<String>,
             .await;
         sealed.map_err(|late| unavailable(core, bases[0].0, late))??;
     }
+
     if let Some((id, _)) = too_low(&core.image(), catalog).first() {
         return Err(BackupError::RecordsInGap(core.partition_name(*id)));
     }
+
     let topics = low.chunk_by(|(one, _), (next, _)| one.topic == next.topic);
     let warnings = topics.filter_map(|raised| {
         Some(format!(
@@ -219,6 +221,7 @@ async fn seal(core: &Core, bases: &[(PartitionId, Offset)]) -> Result<(), Backup
         if waiting.is_empty() {
             return Ok(());
         }
+
         waiting.retain(|(_, open)| open.state == SegmentState::Active);
         let seals = Vec::from_iter(waiting.into_iter().map(|(partition, open)| BeginSeal {
             partition,
@@ -231,6 +234,7 @@ async fn seal(core: &Core, bases: &[(PartitionId, Offset)]) -> Result<(), Backup
                 .propose(Command::BeginSeal { seals, reason })
                 .await?;
         }
+
         core.env.sleep(RETRY_BACKOFF).await;
     }
 }

@@ -276,6 +276,7 @@ impl Broker {
             latest.failed_start = None;
             latest.begun = self.core.env.now();
         }
+
         let job = self.job.clone();
         let stop = self.core.stop.clone();
         self.core.spawn(operation, async move {
@@ -289,6 +290,7 @@ impl Broker {
                 Ok(backup) => tracing::info!(backup = %backup.id, "{operation} finished"),
                 Err(error) => tracing::warn!(%error, "{operation} failed"),
             }
+
             if is_scheduled {
                 job.0.lock().scheduled_error = result.as_ref().err().map(ToString::to_string);
             }
@@ -300,6 +302,7 @@ impl Broker {
                 }
             });
         });
+
         Ok(status)
     }
 }

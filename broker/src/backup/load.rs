@@ -89,6 +89,7 @@ async fn choose(archive: &Archive, id: Option<Uuid>) -> Result<Descriptor, Backu
     if let Some(error) = damage.first() {
         return Err(Ambiguity::Unreadable(error.clone()).into());
     }
+
     let newest = backups.pop();
     let newest = newest.ok_or(BackupError::UnknownBackup)?;
     if backups
@@ -111,6 +112,7 @@ async fn choose(archive: &Archive, id: Option<Uuid>) -> Result<Descriptor, Backu
         }
         .into());
     }
+
     Ok(newest)
 }
 
@@ -145,6 +147,7 @@ impl Broker {
         {
             job.warn(DISPUTE_WARNING.to_owned());
         }
+
         job.begin_step("verifying the backup", 0);
         let mut progress = |bytes: u64| job.update(|status| status.bytes = bytes);
         let exclusions = Exclusions {
@@ -159,14 +162,17 @@ impl Broker {
             mut partitions,
             left_out,
         } = read.map_err(|error| unverified(error, &backup))?;
+
         let is_known = |name: &&String| catalog.topics.iter().any(|topic| topic.name == **name);
         if let Some(name) = asked.skip_topics.iter().find(|name| !is_known(name)) {
             return Err(BackupError::TopicNotInBackup(name.clone()));
         }
+
         let presence = self.take_moved_presence(&catalog, &mut partitions);
         if resumed.is_some_and(|state| state.backup == catalog.id) {
             self.check_same_records(&catalog, &partitions)?;
         }
+
         if asked.offset_gap.is_some() {
             let mut state = archive.state(&backup);
             while let Some(line) = state.next_line().await? {
@@ -175,6 +181,7 @@ impl Broker {
                 }
             }
         }
+
         let mut notes = Vec::new();
         let has_tiered_records = self.adapt_tiering(&mut catalog, &backup.info, asked, &mut notes);
         let begin = Begin {
@@ -183,11 +190,13 @@ impl Broker {
             without_tier: asked.without_tier || has_tiered_records,
             offset_gap: asked.offset_gap,
         };
+
         job.begin_step("creating topics", 0);
         let Restored { run, warnings } = self.begin_with(caller, &begin, &partitions).await?;
         for warning in notes.into_iter().chain(warnings) {
             job.warn(warning);
         }
+
         let rest = async {
             job.update(|status| status.bytes = 0);
             self.load_all(archive, &backup, &partitions, job).await?;
@@ -195,6 +204,7 @@ impl Broker {
                 self.restore_moved_presence(caller, run, archive, &backup, presence, job)
                     .await?;
             }
+
             job.begin_step("restoring users, sessions and offsets", 0);
             let mut state = archive.state(&backup);
             while let Some(line) = state.next_line().await? {
@@ -205,6 +215,7 @@ impl Broker {
                     self.restore_chunk(caller, run, chunk).await?;
                 }
             }
+
             // A second pass reloads any segment whose only replica was lost in the meantime.
             self.load_all(archive, &backup, &partitions, job).await?;
             self.finish_restore(caller, run).await?;
@@ -213,6 +224,7 @@ impl Broker {
         Box::pin(rest)
             .await
             .map_err(|error| BackupError::Interrupted(Box::new(error)))?;
+
         let mut restored = backup.info;
         restored.missing.extend(left_out);
         Ok(restored)
@@ -272,6 +284,7 @@ impl Broker {
         let image = self.core.image();
         let mut has_records = true;
         let pauses = self.core.config.tier.enable && !asked.without_tier;
+
         for topic in &mut catalog.topics {
             let name = &topic.name;
             let present = image.topic_by_id(topic.id);
@@ -299,6 +312,7 @@ impl Broker {
                 }
             }
         }
+
         has_records
     }
 
@@ -311,6 +325,7 @@ impl Broker {
     ) -> Result<(), BackupError> {
         job.begin_step("restoring records", partitions.len());
         let data = archive.data(&backup.info.cluster_id);
+
         let mut loads = Vec::new();
         for (id, stored) in partitions {
             let data = &data;
@@ -324,6 +339,7 @@ impl Broker {
                         job.update(|status| status.bytes += entry.bytes);
                     }
                 }
+
                 let record = self.core.image().partition(*id).cloned();
                 if let Some((filler, batch)) = record.as_deref().and_then(gap::filler)
                     && self.lacking(*id, filler.id, filler.epoch).is_some()
@@ -335,6 +351,7 @@ impl Broker {
             };
             loads.push(load.boxed());
         }
+
         let loaded = stream::iter(loads).buffer_unordered(PARTITIONS_AT_ONCE);
         loaded.try_collect::<Vec<()>>().await.map(drop)
     }
@@ -370,6 +387,7 @@ impl Broker {
         if !sealed.replicas.contains(&core.node_id()) {
             return Err(BackupError::OtherNode);
         }
+
         let imported = core.replication.import(id, sealed, batches).await;
         if imported.is_ok() {
             let copies = vec![SegmentCopy::of(&core.image(), id, sealed, core.me())];
@@ -381,6 +399,7 @@ impl Broker {
                 .propose(Command::MarkDurable { copies })
                 .await?;
         }
+
         if self.lacking(id, sealed.id, sealed.epoch).is_none() {
             return Ok(());
         }

@@ -299,6 +299,7 @@ impl Broker {
                 break image;
             }
         };
+
         let topics = image
             .topics
             .values()
@@ -327,6 +328,7 @@ impl Broker {
                 has_sparkplug_metrics: image.sparkplug_metrics.contains(&topic.id),
                 shown_ends: gap::shown_ends(topic, &ends),
             });
+
         let stores = Store::ALL.map(|store| (store, store.partition_count(&self.core)));
         let optional = [Store::Delayed, Store::Shares, Store::SetAside]
             .map(|store| (store, store.partition_count(&self.core)));

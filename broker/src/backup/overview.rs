@@ -101,6 +101,7 @@ impl Broker {
         let url = config.value_of("mainstem.backup.url");
         let url = url.filter(|url| !url.is_empty());
         let interval_ms = Some(config.backup.interval_ms).filter(|ms| *ms > 0 && url.is_some());
+
         let mut items = Vec::new();
         let (state, reason) = if url.is_none() {
             let reason = "No backups are scheduled, because mainstem.backup.url is not set.";
@@ -122,6 +123,7 @@ impl Broker {
                 }
             }
         };
+
         Backups {
             state,
             reason,
@@ -159,6 +161,7 @@ impl Broker {
             let reason = format!("A backup cannot be read: {error}.");
             return (BackupState::Failed, reason);
         }
+
         let mut backups = listing.backups.iter();
         let newest = backups.find(|backup| backup.topics.is_empty());
         let is_older_than = |intervals: u64| {
@@ -169,6 +172,7 @@ impl Broker {
                 })
             })
         };
+
         // A backup that was taken by hand since the failure makes the failure irrelevant.
         if let Some(error) = self.job.scheduled_error().filter(|_| is_older_than(1)) {
             let reason = format!("The scheduled backup has failed: {error}.");
@@ -178,6 +182,7 @@ impl Broker {
             let reason = "The store has no backup of all topics yet.";
             return (BackupState::None, reason.to_owned());
         };
+
         let (state, finding) = if !newest.missing.is_empty() {
             (BackupState::Incomplete, "lacks records that were corrupt")
         } else if is_older_than(OVERDUE_INTERVALS) {
@@ -185,6 +190,7 @@ impl Broker {
         } else {
             (BackupState::Good, "has all records of all topics")
         };
+
         let time = rfc3339(newest.time_ms);
         let mut reason = format!("The newest backup, of {time}, {finding}.");
         if interval_ms.is_none() {

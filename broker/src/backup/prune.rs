@@ -68,6 +68,7 @@ impl<'a> Lock<'a> {
     pub(super) async fn acquire(&self) -> Result<(), BackupError> {
         let store = &*self.archive.store;
         store.put(&self.key, Bytes::from_static(b"\n")).await?;
+
         let mut others = keys(store, &self.prefix).await?;
         others.retain(|key| *key != self.key);
         let image = newest_image(self.core).await?;
@@ -83,6 +84,7 @@ impl<'a> Lock<'a> {
             }
             store.delete(&key).await?;
         }
+
         Ok(())
     }
 
@@ -177,16 +179,19 @@ impl<'a> Lock<'a> {
         let cluster_id = cluster_id.as_str();
         let prefix = format!("{NOTICES}{cluster_id}/");
         let mut notices = keys(&*archive.store, &prefix).await?;
+
         let index = format!("{INDEX}{cluster_id}/");
         let found = keys(&*archive.store, &index).await?;
         for key in pending(&found) {
             self.check().await?;
             archive.store.delete(&key).await?;
         }
+
         let (backups, damage) = archive.list(Some(cluster_id), None).await?;
         if newest.is_some_and(|newest| !backups.iter().any(|backup| backup.info.id == newest.id)) {
             return Err(BackupError::NotListed);
         }
+
         let complete = backups
             .iter()
             .rev()
@@ -210,6 +215,7 @@ impl<'a> Lock<'a> {
             }
             kept.push(backup);
         }
+
         if let Some(error) = damage.first() {
             return Err(error.clone().into());
         }
@@ -226,6 +232,7 @@ impl<'a> Lock<'a> {
                 }
             }
         }
+
         let mut unneeded = keys(data, "").await?;
         unneeded.retain(|key| {
             let parsed = Key::parse(key).or_else(|| Key::parse_temporary(key));
@@ -240,6 +247,7 @@ impl<'a> Lock<'a> {
             archive.store.put(&notice, empty).await?;
             notices.push(notice);
         }
+
         for some in unneeded.chunks(DELETIONS_PER_CHECK) {
             self.check().await?;
             for key in some {
@@ -249,6 +257,7 @@ impl<'a> Lock<'a> {
         for notice in notices {
             archive.store.delete(&notice).await?;
         }
+
         Ok(())
     }
 }

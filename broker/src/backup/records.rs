@@ -154,6 +154,7 @@ impl Store {
                 return Some(Entry::Marker(producer.0, end == ControlType::Commit));
             }
         };
+
         self.is_kept(record.key).then(|| {
             // A user's id may be the offset of the user's record. A backup keeps no offsets, so the
             // id is written into the value.
@@ -228,6 +229,7 @@ impl Newest {
         } else {
             records.extend(self.values);
         }
+
         let mut chunks = Vec::<Chunk>::new();
         let mut bytes = 0;
         for (key, value) in records {
@@ -245,6 +247,7 @@ impl Newest {
                 }
             }
         }
+
         chunks
     }
 }
@@ -344,6 +347,7 @@ impl Broker {
         else {
             return Ok(());
         };
+
         if let Some(topic) = InternalTopic::find(&self.core, USERS_TOPIC) {
             let id = topic.partition_id(PartitionIndex(0));
             let current = self
@@ -354,6 +358,7 @@ impl Broker {
                 .await
                 .map_err(|late| unavailable(&self.core, id, late))?;
         }
+
         for entry in &mut page.entries {
             if let Entry::Record(key, Some(value), _) = entry
                 && let Some(marked) =
@@ -364,6 +369,7 @@ impl Broker {
                 value.0 = marked.into();
             }
         }
+
         Ok(())
     }
 }

@@ -81,11 +81,13 @@ impl Broker {
             Store::Sessions => PartitionIndex(source.0 % topic.partition_count()),
             _ => source,
         };
+
         let mut by_partition: BTreeMap<PartitionIndex, Vec<KeyValue>> = BTreeMap::new();
         for record in records {
             let index = partition_of(&topic, store, &record.key).unwrap_or(home);
             by_partition.entry(index).or_default().push(record);
         }
+
         let now = TimestampMs(self.core.env.wall_ms());
         let encode = |records: Vec<KeyValue>| {
             let encoded = records
@@ -93,11 +95,13 @@ impl Broker {
                 .map(|record| EncodedRecord::new(Some(&record.key), record.value.as_deref(), []));
             encoded.map(|record| (record, now)).collect()
         };
+
         let home_id = topic.partition_id(home);
         if let Some(records) = by_partition.remove(&home) {
             let pending = Pending::from([(home_id, encode(records))]);
             self.append_pending(run, pending).await?;
         }
+
         let mut pending = Pending::new();
         for (index, mut records) in by_partition {
             if store == Store::Sessions {
@@ -165,6 +169,7 @@ impl Broker {
         let Some(topic) = image.presence_topic() else {
             return;
         };
+
         let records = chunk.records.drain(..);
         let records = records.map(|(key, value)| (key.0, value.0)).collect();
         let count = Store::Sessions.partition_count(&self.core);
@@ -204,6 +209,7 @@ impl Broker {
     ) -> Result<Pending, BatchError> {
         let count = Store::Sessions.partition_count(&self.core);
         let limit = self.core.config.storage.decompressed_batch_bytes_max;
+
         let mut pending = Pending::new();
         for batch in Batches::new(batches) {
             let (_, batch) = batch?;
@@ -213,6 +219,7 @@ impl Broker {
                 let Some(client) = record.key.filter(|_| record.offset >= log_start) else {
                     continue;
                 };
+
                 let index = partition_for_key(client, count);
                 let encoded = EncodedRecord::new(record.key, record.value, record.headers.iter());
                 let target = pending.entry(PartitionId { index, ..source }).or_default();
@@ -231,6 +238,7 @@ impl Broker {
             AppendError::InvalidProducerEpoch => BackupError::TakenOver,
             error => unavailable(core, id, error),
         };
+
         let mut tickets = Vec::new();
         for (id, records) in pending {
             // The restore may have just created the partition.
@@ -245,6 +253,7 @@ impl Broker {
                 tickets.push((id, ticket.map_err(|error| failed(id, error))?));
             }
         }
+
         for (id, ticket) in tickets {
             ticket.await.map_err(|error| failed(id, error))?;
         }

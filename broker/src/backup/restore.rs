@@ -109,9 +109,11 @@ impl Broker {
             Some(_) if begin.resume => return Err(BackupError::OtherBackup),
             Some(_) => return Err(BackupError::OtherRestore),
         }
+
         self.check_fits(&image, begin)?;
         let gap = OffsetGap::checked(begin.offset_gap, &image)?;
         gap::check_raisable(&self.core, catalog).await?;
+
         let expected = image.restore;
         let run = Uuid::from_bytes(self.core.env.random_uuid());
         let state = RestoreState {
@@ -128,6 +130,7 @@ impl Broker {
                 offset_floor: Some(gap.map_or(continuation.base, OffsetGap::floor)),
             })
             .await?;
+
         // The broker defaults precede the topics, because a different default retention would
         // delete records.
         let defaults = Command::AlterBrokerConfigs {
@@ -135,6 +138,7 @@ impl Broker {
             delete: Vec::new(),
         };
         metadata.propose(defaults).await?;
+
         // The clock steps also precede the topics: without the steps, records from a clock that was
         // behind would look old.
         if !catalog.clock_steps.is_empty() {
@@ -144,6 +148,7 @@ impl Broker {
             };
             metadata.propose(command).await?;
         }
+
         let image = self.make_room_for_presence(catalog).await?;
         let mut warnings = gap::raise(&self.core, catalog).await?;
         for topic in catalog
@@ -159,6 +164,7 @@ impl Broker {
                 error,
             })?;
         }
+
         let gaps = catalog.topics.iter().flat_map(|topic| &topic.gaps);
         for (partition, gaps) in
             Vec::from_iter(gaps.filter(|(id, _)| stored.contains_key(id)).cloned())
@@ -167,6 +173,7 @@ impl Broker {
                 .propose(Command::NoteGaps { partition, gaps })
                 .await?;
         }
+
         // The revocations precede the ACLs, so that a revoked Kafka client never has rights.
         for command in revocation_commands(catalog, &self.core.image()) {
             metadata.propose(command).await?;
@@ -178,6 +185,7 @@ impl Broker {
             metadata.propose(command).await?;
         }
         restore_routes(&self.core, catalog).await?;
+
         if catalog.has(Store::Delayed) {
             InternalTopic::create(&self.core, mqtt::DELAYED_TOPIC, mqtt::DELAYED_PARTITIONS)
                 .await?;
@@ -185,6 +193,7 @@ impl Broker {
         for store in [Store::Shares, Store::SetAside] {
             self.create_store(catalog, store).await?;
         }
+
         Ok(Restored { run, warnings })
     }
 
@@ -243,9 +252,11 @@ impl Broker {
             let too_low = ApplyError::FeatureLevelTooLow { required, current };
             return Err(BackupError::FeatureLevel(too_low));
         }
+
         if catalog.security.was_enabled && self.security().is_none() {
             return Err(BackupError::NeedsSecurity);
         }
+
         let present = Store::Shares.partition_count(&self.core);
         if present > 0
             && catalog
@@ -255,6 +266,7 @@ impl Broker {
         {
             return Err(ClusterUse::ShareGroups.into());
         }
+
         for topic in &catalog.topics {
             let name = &topic.name;
             let present = image.topics.get(&topic.name);
@@ -270,6 +282,7 @@ impl Broker {
                 return Err(BackupError::NeedsTierRestore(name.clone()));
             }
         }
+
         Ok(())
     }
 
@@ -307,10 +320,12 @@ impl Broker {
                 "topic {name}: lowered the replication factor to {replicas}"
             ));
         }
+
         if topic.is_tiered {
             configs.remove("remote.storage.enable");
             warnings.push(format!("topic {name}: created without tiering"));
         }
+
         let here = Retention::of(&resolve_restored(&self.core, &configs, layers.as_ref()));
         for (key, value) in topic
             .retention
@@ -326,6 +341,7 @@ impl Broker {
             }
             configs.insert(key.to_owned(), value);
         }
+
         let count = self.restored_partitions(topic);
         if count != topic.ends.len() {
             warnings.push(format!(
@@ -334,6 +350,7 @@ impl Broker {
                 topic.ends.len()
             ));
         }
+
         // The `seq` of a presence record is its offset, and must never fall.
         let own_gap = gap.filter(|_| topic.origin != TopicOrigin::Internal);
         let indexes = (0..).take(count).map(PartitionIndex);
@@ -341,6 +358,7 @@ impl Broker {
             indexes.map(|index| self.history(topic, index, continuation, own_gap, stored)),
         );
         warnings.extend(own_gap.and_then(|gap| gap.raise_warning(&name, &histories)));
+
         let restored = RestoredTopic {
             id: topic.id,
             name,
@@ -375,6 +393,7 @@ impl Broker {
         let sealed = stored.map_or_else(Vec::new, |records| {
             records.segments(self.core.node_id(), level)
         });
+
         // Without records, every old position continues at the first new offset, without a reset.
         let log_start = stored.map_or(Offset::ZERO, |records| records.log_start);
         let old_end = topic.ends.get(index.0.unsigned_abs() as usize);
@@ -384,6 +403,7 @@ impl Broker {
             .binary_search_by_key(&index, |(index, _)| *index);
         let shown_end = hidden.map_or(old_end, |place| topic.shown_ends[place].1);
         let records_end = sealed.last().map_or(shown_end, |last| last.end);
+
         let mut history = History {
             base: gap.map_or(continuation.base, |gap| gap.after(records_end).max(old_end)),
             epoch: continuation.epoch,
@@ -427,6 +447,7 @@ impl Broker {
                 return Ok(());
             }
         }
+
         let users = self.security().map(|enabled| enabled.users());
         let now = self.core.env.wall_ms();
         let records = chunk
@@ -436,6 +457,7 @@ impl Broker {
         if let (Store::Users, Some(users)) = (chunk.store, users) {
             return users.restore_in(Some(run), records.collect()).await;
         }
+
         let records = records.map(|(key, value)| {
             let value = match chunk.store {
                 Store::Users => None,
@@ -541,6 +563,7 @@ fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
         set,
         delete: Vec::new(),
     }));
+
     for (level, route) in &catalog.levels {
         let level = level.clone();
         let target = route.target;
@@ -548,6 +571,7 @@ fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
             commands.push(Command::DecideRoute { level, target });
         }
     }
+
     let security = &catalog.security;
     let acls: Vec<_> = security.acls.iter().cloned().collect();
     commands.extend(
@@ -557,6 +581,7 @@ fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
                 remove: Vec::new(),
             }),
     );
+
     let quotas = security.quotas.iter().flat_map(|(entity, quotas)| {
         quotas.iter().map(|(key, value)| QuotaChange {
             entity: entity.clone(),
@@ -572,6 +597,7 @@ fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
                 changes: changes.to_vec(),
             }),
     );
+
     let bans: Vec<_> = security.bans.clone().into_iter().collect();
     commands.extend(
         bans.chunks(ITEMS_PER_COMMAND)
@@ -581,5 +607,6 @@ fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
                 now_ms,
             }),
     );
+
     commands
 }

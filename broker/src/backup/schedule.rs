@@ -62,9 +62,11 @@ pub(crate) fn start(broker: &Broker) -> Result<(), prometheus::Error> {
         "1 if the last backup has failed or could not start, as when another machine writes the \
          store; 0 unless this node schedules backups"
     )?;
+
     if core.config.backup.url == TierUrl::Default || core.config.backup.interval_ms == 0 {
         return Ok(());
     }
+
     let schedule = Schedule {
         broker: broker.clone(),
         age,
@@ -97,12 +99,14 @@ impl Schedule {
                 self.broker.job.set_fault(None);
                 continue;
             }
+
             // The gauge is set before the check, because the check retries a failed backup
             // immediately.
             let newest = self.broker.job.newest().unwrap_or_default();
             if newest.step.is_none() {
                 self.failing.set(newest.error.is_some().into());
             }
+
             let failure = self.look().await.err().map(|error| {
                 tracing::warn!(%error, "failed to start the scheduled backup");
                 self.failing.set(1);
@@ -115,6 +119,7 @@ impl Schedule {
                 }
             });
             self.broker.job.set_failed_start(failure);
+
             let now_ms = core.env.wall_ms();
             let age_ms = now_ms.saturating_sub(*self.since_ms.get_or_insert(now_ms));
             self.age.set(age_ms.max(0) / 1000);
@@ -145,6 +150,7 @@ impl Schedule {
             None => self.broker.archive(None)?,
         };
         let archive = self.archive.insert(archive);
+
         // Another machine's backups must not be mistaken for this machine's.
         let writer = Writer::new(core, archive);
         let standing = writer.standing().await?;
@@ -152,6 +158,7 @@ impl Schedule {
             return writer.check().await;
         }
         let is_usurped = standing == Standing::Usurped;
+
         let (backups, damage) = archive.list(Some(&image.cluster_id), None).await?;
         let newest = backups
             .iter()
@@ -163,12 +170,14 @@ impl Schedule {
             .rev()
             .find(|backup| backup.info.is_complete());
         self.since_ms = complete.map(|backup| backup.info.time_ms).or(self.since_ms);
+
         let listing = Listing::new(&image, backups, damage, standing);
         let is_paused = listing.is_paused;
         if is_paused && !self.is_paused {
             tracing::warn!("{PAUSED}");
         }
         self.is_paused = is_paused;
+
         let interval_ms = Some(core.config.backup.interval_ms);
         let fault = match self.broker.judge(&listing, interval_ms) {
             // The first backup is due, and either arrives or fails.
@@ -176,6 +185,7 @@ impl Schedule {
             (_, reason) => Some(reason),
         };
         self.broker.job.set_fault(fault);
+
         // A backup is also due if the clock has been set back by the interval.
         let is_old =
             |time_ms: i64| core.env.wall_ms().abs_diff(time_ms) >= core.config.backup.interval_ms;

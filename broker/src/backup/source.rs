@@ -129,6 +129,7 @@ impl<'a> Source<'a> {
                 }
             }
         }
+
         source.next = from;
         source.corrupt.clear();
         Ok(source)
@@ -198,6 +199,7 @@ impl<'a> Source<'a> {
                 self.next = end;
                 return Ok(Vec::new());
             }
+
             let read = Read {
                 from,
                 bytes_max: READ_BYTES,
@@ -215,11 +217,13 @@ impl<'a> Source<'a> {
                 }
                 Err(why) => why,
             };
+
             if core.env.now() >= deadline {
                 return Err(unavailable(core, id, why));
             }
             core.env.sleep(RETRY_BACKOFF).await;
         };
+
         let mut batches = Vec::new();
         self.next = chunk.next.min(end);
         // The offsets in a corrupt batch cannot be trusted, so the neighbouring intact batches
@@ -232,6 +236,7 @@ impl<'a> Source<'a> {
                 follows_corrupt = true;
                 continue;
             };
+
             if std::mem::take(&mut follows_corrupt) {
                 self.note_corrupt(sound_until..header.base_offset.min(end));
             }
@@ -241,6 +246,7 @@ impl<'a> Source<'a> {
                 batches.push((header, bytes));
             }
         }
+
         if follows_corrupt {
             self.note_corrupt(sound_until..self.next);
         }

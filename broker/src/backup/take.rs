@@ -100,6 +100,7 @@ fn missing_ranges(catalog: &Catalog, copied: &[Copied]) -> Result<Vec<MissingRan
         let ranges = first.iter().cloned().chain(rest);
         missing.extend(ranges.map(|offsets| catalog.missing(partition.id, offsets)));
     }
+
     match missing.first() {
         Some(range) if catalog.feature_level < Some(FeatureLevel::V4) => {
             Err(BackupError::CorruptRecords(range.clone()))
@@ -124,6 +125,7 @@ impl Broker {
         {
             return Err(BackupError::UnknownTopic(name.clone()));
         }
+
         let writer = Writer::new(&self.core, archive);
         // The writer is checked before locking, because a clone would mistake the writer's lock for
         // a stale lock of its own.
@@ -133,6 +135,7 @@ impl Broker {
         if let Some(warning) = archive.private_tmp_warning().await {
             job.warn(warning);
         }
+
         let lock = Lock::new(&self.core, archive);
         let locked = async {
             lock.acquire().await?;
@@ -144,6 +147,7 @@ impl Broker {
                 job.warn(DISPUTE_WARNING.to_owned());
             }
             lock.finish_pruning().await?;
+
             let mut written = Written::default();
             let taken = self.take_rounds(archive, wanted, job, &mut written).await;
             if taken.is_err()
@@ -155,16 +159,19 @@ impl Broker {
                     "failed to delete what this attempt has left: {error}"
                 ));
             }
+
             let mut backup = taken?;
             backup.sequence = lock.next_sequence().await?;
             writer.check().await?;
             lock.commit(&backup).await?;
+
             job.begin_step("pruning", 0);
             if let Err(error) = lock.prune(Some(&backup.info)).await {
                 job.warn(format!("failed to prune backups: {error}"));
             }
             Ok::<_, BackupError>(backup.info)
         };
+
         let result = Box::pin(locked).await;
         lock.release().await;
         result
@@ -185,12 +192,14 @@ impl Broker {
             let state = format!("{STATE}{}", Uuid::from_bytes(core.env.random_uuid()));
             written.states.push(state.clone());
             let mut writer = self.begin_state(&data, &state, job).await?;
+
             let before = self.image_for_backup().await?;
             let Cut {
                 partitions,
                 offsets,
             } = Cut::take(core).await?;
             let catalog = self.catalog().await?;
+
             for chunk in offsets {
                 writer.write(Line::Records(chunk)).await?;
             }
@@ -200,6 +209,7 @@ impl Broker {
             let checksum = writer.lines.checksum();
             writer.write(checksum).await?;
             writer.upload.finish().await?;
+
             let copier = Copier {
                 core,
                 data: &data,
@@ -213,6 +223,7 @@ impl Broker {
             if copied.iter().any(|partition| partition.needs_later_cut) {
                 continue;
             }
+
             check_size(&catalog, &copied)?;
             let mut missing = writer.missing;
             missing.extend(missing_ranges(&catalog, &copied)?);
@@ -233,6 +244,7 @@ impl Broker {
                 manifests: manifests.map(|key| key.to_string()).collect(),
             });
         }
+
         Err(BackupError::Overtaken)
     }
 

@@ -42,6 +42,7 @@ impl UserIds {
                     .and_then(|user| Some((user.principal.name().to_owned(), user.id?))),
                 _ => None,
             };
+
             if let Some((name, UserId(id))) = found {
                 let highest = self.highest.entry(name).or_insert(id);
                 *highest = id.max(*highest);

@@ -108,6 +108,7 @@ impl<'a> Writer<'a> {
         if self.core.image().feature_level < FeatureLevel::V4 {
             return Ok(());
         }
+
         let (found, standing) = self.read().await?;
         let process = self.process(&self.core.image());
         let held = found.as_ref().map(|object| object.token);
@@ -125,12 +126,14 @@ impl<'a> Writer<'a> {
         }
         processes.push(process);
         processes.drain(..processes.len().saturating_sub(PROCESSES_MAX));
+
         let token = Uuid::from_bytes(self.core.env.random_uuid());
         let command = Command::ClaimBackupStore {
             held: held.filter(|_| standing == Standing::Writer),
             next: token,
         };
         self.core.metadata.propose(command).await?;
+
         let bytes = serde_json::to_vec(&WriterObject { token, processes })?;
         self.archive.store.put(&self.key(), bytes.into()).await?;
         if takes_over {
@@ -144,6 +147,7 @@ impl<'a> Writer<'a> {
         if self.core.image().feature_level < FeatureLevel::V4 {
             return Ok((None, Standing::Writer));
         }
+
         let bytes = match self
             .archive
             .store
@@ -155,6 +159,7 @@ impl<'a> Writer<'a> {
         };
         // A corrupt object names no writer, so an operator must decide who writes.
         let object: WriterObject = serde_json::from_slice(&bytes).unwrap_or_default();
+
         let standing_in = |image: &Image| {
             if (image.backup_claims.iter()).any(|tokens| tokens.contains(&object.token)) {
                 Standing::Writer

@@ -24,8 +24,10 @@ impl Operator {
         let Answer::Backups(backups) = fanout::ask(&self.0, node, Request::Backups).await? else {
             return Err(unexpected());
         };
+
         let mut backups = *backups;
         backups.last_job = self.newest_backup_job().await?;
+
         // Without a schedule no backup becomes overdue, so an earlier one would hide every failure.
         if backups.state == BackupState::Good
             && backups.interval_ms.is_none()
@@ -49,6 +51,7 @@ impl Operator {
         let Some(node) = scheduler(&image).filter(|_| asks) else {
             return Ok(own.map(|job| job.status));
         };
+
         let Answer::BackupJob(other) = fanout::ask(&self.0, node, Request::BackupJob).await? else {
             return Err(unexpected());
         };

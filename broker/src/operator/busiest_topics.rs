@@ -44,6 +44,7 @@ impl Operator {
         limit: usize,
     ) -> Result<Ranking<MqttTopicRate>, Error> {
         check_ranking_limit(limit)?;
+
         let env = &self.core().env;
         let deadline = env.now() + READ_TIME;
         let end_ms = env.wall_ms() / SECOND_MS * SECOND_MS;
@@ -62,6 +63,7 @@ impl Operator {
             step_ms: Some(SECOND_MS),
             is_merged: false,
         };
+
         let mut counts = BTreeMap::<String, u64>::new();
         let mut bytes = 0;
         let complete = loop {
@@ -75,12 +77,14 @@ impl Operator {
                     *count += summary.count;
                 }
             }
+
             if !page.more || env.now() >= deadline || bytes >= COUNTS_BYTES_MAX {
                 break !page.more && page.unavailable.is_empty();
             }
             read.start = Start::Cursor(page.next);
             read.until.get_or_insert(page.tail);
         };
+
         let items = env
             .blocking("rank topics", move || highest(counts, limit))
             .await;

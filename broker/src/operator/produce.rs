@@ -106,6 +106,7 @@ fn batches(
             places.push(place);
         }
     }
+
     let finished = open.into_iter().map(|(builder, places)| {
         let bytes = builder.finish();
         let bytes = bytes.map_err(|error| Error::Invalid(error.to_string()))?;
@@ -128,6 +129,7 @@ impl Operator {
             let text = format!("a request has 1 to {PRODUCE_RECORDS_MAX} records");
             return Err(Error::Invalid(text));
         }
+
         let topic = self.topic_to_write(caller, &request.topic).await?;
         let plan = self.plan(&topic, request).await?;
         let appends = plan.into_iter().map(|(id, batches)| {
@@ -135,6 +137,7 @@ impl Operator {
             async move { operator.append_all(id, batches).await }
         });
         let appends = stream::iter(appends.collect::<Vec<_>>()).buffered(CONCURRENCY);
+
         let mut stored = Vec::new();
         let mut failure = None;
         for outcome in appends.collect::<Vec<_>>().await {
@@ -144,6 +147,7 @@ impl Operator {
                 failure = outcome.error.or(failure);
             }
         }
+
         if !stored.is_empty() || matches!(failure, Some(Error::Unavailable(_))) {
             self.audit(caller, "produce", Resource::Topic(&topic.name));
         }
@@ -158,6 +162,7 @@ impl Operator {
             }
             None => stored.sort_unstable_by_key(|(place, _)| *place),
         }
+
         Ok(Produced {
             topic: topic.name.clone(),
             records: stored.into_iter().map(|(_, position)| position).collect(),
@@ -203,6 +208,7 @@ impl Operator {
         let config = core.topic_config(topic);
         let count = i32::try_from(ids.len()).unwrap_or(i32::MAX);
         let any = partition_for_key(&core.env.random_u64().to_le_bytes(), count);
+
         let mut records = BTreeMap::<_, Vec<_>>::new();
         for (place, record) in request.records.into_iter().enumerate() {
             let invalid = || Error::Invalid(format!("record {place} has invalid base64"));
@@ -217,6 +223,7 @@ impl Operator {
             let id = ids[index.0.unsigned_abs() as usize];
             records.entry(id).or_default().push((place, record));
         }
+
         let bytes_max = config.batch_bytes_max().min(BATCH_BYTES);
         let mut plan = Vec::with_capacity(records.len());
         for (id, records) in records {
@@ -275,6 +282,7 @@ impl Operator {
                     }
                 }
             };
+
             if core.env.now() >= retry_until || core.stop.is_cancelled() {
                 return Err(Error::Unavailable(format!("{name}: {reason}")));
             }
@@ -299,6 +307,7 @@ impl Operator {
             }
             Err(error) => return Err(Error::Invalid(text_of(&error))),
         };
+
         match ticket.await {
             Ok(produced) => Ok(Appended::At(produced.base_offset)),
             Err(error) if error.code == ErrorCode::MessageTooLarge => {

@@ -66,6 +66,7 @@ async fn fetch(env: &Env, registry: &Registry, context: &str, id: u32) -> Outcom
         Ok(None) => Ok(None),
         Err(error) => Err(error.to_string()),
     };
+
     let kept = if let Ok(Some(_)) = lookup {
         SCHEMA_KEPT
     } else {
@@ -160,6 +161,7 @@ impl Operator {
         let env = self.core().env.clone();
         let mut cache = self.0.registered.0.lock();
         evict(&mut cache, env.now());
+
         let position = cache
             .iter()
             .position(|cached| cached.id == id && cached.context == context);
@@ -167,12 +169,14 @@ impl Operator {
             cache.push_back(cached.clone());
             return Ok(cached);
         }
+
         let in_flight = cache
             .iter()
             .filter(|cached| cached.outcome.borrow().is_none());
         if in_flight.count() >= LOOKUPS_IN_FLIGHT_MAX {
             return Err("too many lookups wait for the schema registry".to_owned());
         }
+
         let registry = self.registry().map_err(|error| error.to_string())?;
         let (sender, outcome) = watch::channel(None);
         let cached = CachedId {
@@ -182,6 +186,7 @@ impl Operator {
             outcome,
         };
         cache.push_back(cached.clone());
+
         let stop = self.core().stop.clone();
         self.core().spawn("look up a schema", async move {
             sender.send_replace(

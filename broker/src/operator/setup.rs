@@ -92,6 +92,7 @@ impl Operator {
     pub async fn stored_setup(&self, caller: &Caller) -> Result<StoredSetup, Error> {
         self.check_super_user(caller)?;
         Box::pin(self.catch_up()).await?;
+
         let image = self.core().image();
         let config = &self.core().config;
         let (nodes, silent_nodes) = Box::pin(self.node_defaults(&image)).await;
@@ -103,6 +104,7 @@ impl Operator {
             (name.clone(), StoredLink { paused, options })
         });
         let security = self.0.broker.security();
+
         Ok(StoredSetup {
             bootstrap_user: security.map(|_| config.security.bootstrap_user.clone()),
             caller: caller.principal.name().to_owned(),
@@ -134,6 +136,7 @@ impl Operator {
                     .answered,
             );
         }
+
         let nodes = image
             .brokers
             .values()
@@ -142,6 +145,7 @@ impl Operator {
         let others = brokers.filter(|node| node.stays() && node.id != self.core().node_id());
         let mut silent = Vec::from_iter(others.map(|node| node.id.0));
         silent.retain(|id| !matches!(answers.get(id), Some(Answer::TopicDefaults(_))));
+
         let mut distinct = Vec::new();
         for id in [self.core().node_id()]
             .into_iter()
@@ -205,6 +209,7 @@ impl Operator {
             let text = "the origin must be Admin, AutoCreated or DeadLetters";
             return Err(Error::Invalid(text.to_owned()));
         }
+
         let request = NewTopicRequest {
             name: topic.name.clone(),
             partitions: topic.partitions.unwrap_or(-1),
@@ -214,12 +219,14 @@ impl Operator {
         };
         let checking = self.0.broker.create_topics(caller, vec![request], true);
         Box::pin(checking).await.pop().ok_or_else(unexpected)??;
+
         if dry_run {
             return Ok(());
         }
         if origin == TopicOrigin::Admin {
             return Box::pin(self.create_topic(caller, topic)).await.map(drop);
         }
+
         let mut configs = choices::for_mqtt(&self.core().config.mqtt, &self.core().image());
         // These configs decide whether MQTT reaches the topic, and must hold from the start.
         let mut first = topic.configs.clone();
@@ -232,12 +239,14 @@ impl Operator {
             origin,
             configs,
         };
+
         let has_won = |created: &Topic| created.origin == origin;
         if !has_won(&*self.core().ensure_topic(new).await?) {
             let text = format!("a client has just created the topic '{}'", topic.name);
             return Err(Error::Conflict(text));
         }
         self.audit(caller, "create-topic", Resource::Topic(&topic.name));
+
         if !topic.configs.is_empty() {
             let alter = AlterTopic {
                 name: topic.name,

@@ -44,6 +44,7 @@ fn summary(image: &Image, topic: &metadata::Topic, ends: &Ends) -> Topic {
         ends.get(id)
             .map(|bounds| image.count_offsets(*id, bounds.start..bounds.end))
     };
+
     Topic {
         name: topic.name.clone(),
         id: topic.id.0.to_string(),
@@ -72,6 +73,7 @@ pub(super) fn config(entry: ConfigEntry) -> Config {
         ConfigSource::StaticBroker => "file",
         ConfigSource::Default => "default",
     };
+
     let value = entry.value.filter(|_| !entry.sensitive);
     Config {
         display: (value.as_deref()).and_then(|value| readable_value(&entry.name, value)),
@@ -201,6 +203,7 @@ impl Operator {
                 && topic.name.contains(search)
                 && self.allows(caller, Operation::Describe, Resource::Topic(&topic.name))
         };
+
         let mut found = Vec::new();
         let mut partitions = Vec::new();
         let mut last = None;
@@ -216,6 +219,7 @@ impl Operator {
                 found.push(topic);
             }
         }
+
         let ends = self.ends(partitions).await;
         let items = found.into_iter().map(|topic| summary(&image, topic, &ends));
         Ok(Page::of(items.collect(), next))
@@ -314,6 +318,7 @@ impl Operator {
             assignments: Vec::new(),
             configs: Self::plain_configs(new.configs)?,
         };
+
         let mut results = self
             .0
             .broker
@@ -321,6 +326,7 @@ impl Operator {
             .await;
         let id = results.pop().ok_or_else(unexpected)??.id;
         self.audit(caller, "create-topic", Resource::Topic(&new.name));
+
         let topic = self.core().image().topic_by_id(id).cloned();
         let topic = topic.ok_or_else(|| Error::NotFound("the topic was deleted".to_owned()))?;
         self.details(caller, &topic).await

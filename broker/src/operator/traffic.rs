@@ -106,6 +106,7 @@ impl Operator {
                 }
             }
         }
+
         page.filter_map(|topic| {
             let per_second = id_of(&topic).and_then(|id| sums.get(&id).copied());
             Some(RatedTopic { topic, per_second })

@@ -35,6 +35,7 @@ impl Operator {
                 open.extend(coordinated);
             }
         }
+
         open.retain(|transaction| {
             self.allows(
                 caller,
@@ -46,6 +47,7 @@ impl Operator {
             one.topics
                 .retain(|name| self.allows(caller, Operation::Describe, Resource::Topic(name)));
         }
+
         let key = |transaction: &OpenTransaction| (transaction.started_ms, transaction.id.clone());
         open.sort_by_cached_key(key);
         let mut page = paging.page(open, key)?;

@@ -127,6 +127,7 @@ pub fn loss(name: &str, old: &str, new: &str) -> Option<String> {
     let is_lower = limit(new).is_some_and(|new| limit(old).is_none_or(|old| new < old));
     let gains = |policy: &str| new.contains(policy) && !old.contains(policy);
     let shown = |unit: &str| readable_value(name, new).unwrap_or_else(|| format!("{new} {unit}"));
+
     let lost = match name.strip_prefix("log.").unwrap_or(name) {
         "retention.ms" if is_lower => format!("records that are older than {}", shown("ms")),
         "retention.bytes" if is_lower => {
@@ -142,6 +143,7 @@ pub fn loss(name: &str, old: &str, new: &str) -> Option<String> {
         }
         _ => return None,
     };
+
     Some(if name.starts_with("log.") {
         format!("this {name} deletes {lost}, in every topic that inherits it")
     } else {
@@ -325,6 +327,7 @@ impl Operator {
             ConfigResource::Broker(_) => ConfigSource::DynamicBroker,
             _ => ConfigSource::DynamicTopic,
         };
+
         // The warnings compare against the current values, which another node may have just
         // changed.
         self.core().newest_image().await?;
@@ -346,6 +349,7 @@ impl Operator {
         };
         let unset = before.iter().filter(is_unset_retention);
         let notes = unset.filter_map(unset_note).collect();
+
         let ops = values.iter().map(|(name, value)| match value {
             Some(_) => (name.clone(), AlterOp::Set, value.clone()),
             None => (name.clone(), AlterOp::Delete, None),
@@ -354,6 +358,7 @@ impl Operator {
         let permit = UNCHECKED.configs(op::AlterConfigs, &resource);
         let permit = permit.map_err(TopicError::from)?;
         self.core().alter_configs(permit, ops, dry_run).await?;
+
         let mut after = self.config_entries(&resource)?;
         after.retain(|entry| values.contains_key(&entry.name));
         Ok(ConfigsAltered {

@@ -20,6 +20,7 @@ impl Operator {
         self.authorize(caller, Operation::Alter, Resource::Cluster)?;
         let core = self.core();
         let image = core.newest_image().await?;
+
         let mut ids = Vec::new();
         if let Some(name) = &elect.topic {
             let topic = self.find_topic(caller, Operation::Describe, name).await?;
@@ -31,6 +32,7 @@ impl Operator {
                 ids.extend(partitions_of(topic, None)?);
             }
         }
+
         let (election, operation) = if elect.unclean {
             (Election::Unclean, "elect-unclean-leaders")
         } else {
@@ -40,6 +42,7 @@ impl Operator {
         self.audit(caller, operation, Resource::Cluster);
         let give_up = core.env.sleep(ELECTION_WAIT);
         let outcomes = Box::pin(core.elect_leaders(election, &ids, give_up)).await?;
+
         let mut elected = 0;
         let mut failures = Vec::new();
         for (id, outcome) in outcomes {

@@ -73,6 +73,7 @@ impl Operator {
         let topic = delete.topic;
         self.authorize(caller, Operation::Delete, Resource::Group(&id))?;
         self.authorize(caller, Operation::Read, Resource::Topic(&topic))?;
+
         let snapshot = self.find_group(caller, &id).await?;
         if snapshot.group.group_type == SHARE {
             if delete.partition.is_some() {
@@ -87,6 +88,7 @@ impl Operator {
         if (snapshot.members.iter()).any(|member| member.assignment.contains_key(&topic)) {
             return Err(rejection(ErrorCode::GroupSubscribedToTopic));
         }
+
         let mut commits = snapshot.commits;
         let only = delete.partition;
         commits.retain(|commit| {
@@ -97,6 +99,7 @@ impl Operator {
             let text = format!("the group has no committed offset in {place}");
             return Err(Error::NotFound(text));
         }
+
         if !delete.dry_run {
             let partitions = commits.iter().map(|commit| commit.partition).collect();
             let task = Task::DeleteOffsets(id.clone(), topic, partitions);
@@ -134,6 +137,7 @@ impl Operator {
             let result = results.and_then(|results| results.into_iter().collect());
             return result.map_err(|error| rejection(error.code));
         }
+
         let partitions = partitions.into_iter().map(PartitionIndex).collect();
         let topics = vec![DeleteOffsetsTopic { name, partitions }];
         let answers = groups.delete_offsets(caller, id, topics).await;

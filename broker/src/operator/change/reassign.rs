@@ -92,6 +92,7 @@ fn check(
             nodes.len()
         }
     };
+
     let brokers = candidates.len();
     if !(1..=brokers).contains(&count) {
         return Err(DestinationError::Factor { count, brokers });
@@ -114,6 +115,7 @@ fn plan(image: &Image, topic: &Topic, reassign: &Reassign) -> Result<Vec<Move>, 
     let min_insync = usize::try_from(topic.min_insync(&image.broker_configs)).unwrap_or(1);
     check(&reassign.to, &candidates, min_insync)
         .map_err(|error| Error::Invalid(error.to_string()))?;
+
     let mut moves = Vec::new();
     for id in partitions_of(topic, reassign.partition)? {
         let (Some(record), Ok(index)) = (image.partition(id), usize::try_from(id.index.0)) else {
@@ -137,6 +139,7 @@ fn plan(image: &Image, topic: &Topic, reassign: &Reassign) -> Result<Vec<Move>, 
             replicas,
         });
     }
+
     if moves.is_empty() {
         Err(Error::Conflict("no reassignment is in progress".to_owned()))
     } else {
@@ -156,6 +159,7 @@ impl Operator {
         let image = Box::pin(self.core().newest_image()).await?;
         let topic = self.find_topic(caller, Operation::Describe, name).await?;
         let partitions = plan(&image, &topic, &reassign)?;
+
         if !reassign.dry_run {
             let is_cancelled = matches!(reassign.to, Destination::Previous);
             let target = |one: &Move| {
@@ -168,11 +172,13 @@ impl Operator {
                 )
             };
             let targets = partitions.iter().map(target).collect();
+
             let outcomes = self.core().reassign(targets).await?;
             let accepted = outcomes.iter().flatten().count();
             if accepted > 0 {
                 self.audit(caller, "reassign", Resource::Topic(name));
             }
+
             for (one, outcome) in partitions.iter().zip(outcomes) {
                 outcome.map_err(|error| {
                     Error::Conflict(format!(
@@ -184,6 +190,7 @@ impl Operator {
                 })?;
             }
         }
+
         Ok(Reassigned {
             name: reassign.name,
             dry_run: reassign.dry_run,

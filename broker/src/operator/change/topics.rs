@@ -59,6 +59,7 @@ impl Operator {
         let name = &delete.topic;
         let topic = self.find_topic(caller, Operation::Delete, name).await?;
         let trims = self.plan_trims(&topic, &delete).await?;
+
         if !delete.dry_run {
             // The audit event comes first, because a failed deletion may have taken effect in part.
             self.audit(caller, "delete-records", Resource::Topic(name));
@@ -73,6 +74,7 @@ impl Operator {
                 })?;
             }
         }
+
         let partitions = trims.iter().map(|trim| TrimmedPartition {
             partition: trim.id.index.0,
             start_offset: trim.before.0,
@@ -97,6 +99,7 @@ impl Operator {
                 "cannot delete records of topic '{name}': its cleanup.policy lacks delete"
             )));
         }
+
         let ids = partitions_of(topic, delete.partition)?;
         let ends = self.ends(ids.clone()).await;
         let image = self.core().image();
@@ -111,6 +114,7 @@ impl Operator {
                 .and_then(|record| leader_of(&image, record));
             let leader = leader.ok_or_else(unavailable)?;
             self.check_understands(leader)?;
+
             // A read clamps an offset to the nearest valid one, but here a mistyped offset would
             // delete everything.
             if matches!(delete.before, Origin::Offset(at) if !(0..=bounds.end.0).contains(&at)) {
@@ -130,6 +134,7 @@ impl Operator {
                      write a time as @MILLISECONDS; no record was deleted"
                 )));
             }
+
             let before = self.locate(id, bounds, delete.before, bounds.end).await;
             let mut before = before.ok_or_else(unavailable)?;
             if let Some(limits) = &delete.at_most {
@@ -143,6 +148,7 @@ impl Operator {
                 records: image.count_offsets(id, bounds.start..before),
             });
         }
+
         Ok(trims)
     }
 

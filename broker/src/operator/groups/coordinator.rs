@@ -230,6 +230,7 @@ impl Operator {
             last_commit_ms: None,
             uncommitted_partitions: None,
         };
+
         let classic = groups.describe(caller, id);
         if classic.error != ErrorCode::None {
             return Err(classic.error);
@@ -247,6 +248,7 @@ impl Operator {
             let group = group(classic.state, "classic", protocol_type, count);
             return Ok((group, members.collect()));
         }
+
         let is_supported = groups.check_consumer_protocol();
         is_supported.map_err(|_| ErrorCode::GroupIdNotFound)?;
         let (kind, described) = if groups.is_share_group(id) {
@@ -255,6 +257,7 @@ impl Operator {
             ("consumer", groups.describe_consumer_group(caller, id).await)
         };
         let described = described.map_err(|error| error.code)?;
+
         let group = group(described.state, kind, kind, described.members.len());
         let members = described.members.into_iter().map(|member| Member {
             member_id: member.member_id,
@@ -297,6 +300,7 @@ impl Operator {
             instance_id: None,
             topics: topics.collect(),
         };
+
         let groups = unchecked(self.0.broker.groups());
         let answers = if groups.is_share_group(&request.group) {
             let altering = groups.alter_share_offsets(caller, &request.group, request.topics);
@@ -304,6 +308,7 @@ impl Operator {
         } else {
             groups.commit(caller, request).await
         };
+
         let mut codes = answers.iter().flat_map(|topic| &topic.partitions);
         let failed = codes.find(|(_, code)| *code != ErrorCode::None);
         failed.map_or(Ok(()), |(_, code)| Err(error_of(*code)))

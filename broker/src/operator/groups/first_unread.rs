@@ -65,6 +65,7 @@ async fn search(core: &Core, led: &Partition, from: Offset, isolation: Isolation
     let mut offset = from;
     let mut timestamp = None;
     let mut bytes = 0;
+
     while timestamp.is_none() && offset < end && bytes < SEARCH_BYTES_MAX {
         let read = Read {
             from: offset,
@@ -89,6 +90,7 @@ async fn search(core: &Core, led: &Partition, from: Offset, isolation: Isolation
         }
         tokio::task::yield_now().await;
     }
+
     let now = core.env.now();
     Bookmark {
         offset,

@@ -72,6 +72,7 @@ impl Operator {
             ends,
             found: BTreeMap::new(),
         };
+
         let mut by_leader = BTreeMap::<BrokerId, BTreeSet<ReadPosition>>::new();
         for commit in commits {
             if !times.is_caught_up(commit)
@@ -83,12 +84,14 @@ impl Operator {
                 by_leader.entry(leader).or_default().insert(position);
             }
         }
+
         let mut requests = Vec::new();
         for (leader, positions) in by_leader {
             for part in Vec::from_iter(positions).chunks(REQUEST_POSITIONS_MAX) {
                 requests.push((leader, Request::LagTimes(part.to_vec())));
             }
         }
+
         for (_, answer) in fanout::ask_each(&self.0, requests).await.answered {
             if let Answer::LagTimes(found) = answer {
                 times.found.extend(found);

@@ -42,6 +42,7 @@ impl Operator {
             let text = format!("the limit must be from 1 to {LIMIT_MAX}");
             return Err(Error::Invalid(text));
         }
+
         let mut paging = Paging {
             cursor: None,
             limit: PAGE_GROUPS,
@@ -56,15 +57,18 @@ impl Operator {
             let found = self.with_lag(page.items).await;
             complete &= page.unreachable.is_empty();
             complete &= found.iter().all(|group| group.lag.is_some());
+
             items.extend(found.into_iter().filter(|group| group.lag > Some(0)));
             // The sort is stable, so groups with equal lag stay in the order of their ids.
             items.sort_by_key(|group| Reverse(group.lag));
             items.truncate(limit);
+
             paging.cursor = page.next;
             if paging.cursor.is_none() {
                 break;
             }
         }
+
         Ok(LaggingGroups {
             items,
             groups,

@@ -146,6 +146,7 @@ impl Operator {
                 (Some(commit), None),
             );
         }
+
         let has_owners = snapshot.group.group_type != SHARE;
         for member in snapshot.members {
             for (topic, partitions) in member.assignment {
@@ -156,6 +157,7 @@ impl Operator {
             }
         }
         let page = paging.page(rows, |(key, _)| key.clone())?;
+
         let image = self.core().image();
         let keys = page.items.iter().map(|(key, _)| key);
         let ids = keys.filter_map(|(topic, partition)| id_of(&image, topic, *partition));
@@ -167,6 +169,7 @@ impl Operator {
             .filter_map(|(_, (commit, _))| commit.as_ref());
         let commits: Vec<_> = commits.collect();
         let times = self.lag_times(&commits, &ends).await;
+
         Ok(
             page.filter_map(|((topic, partition), (commit, member_id))| {
                 let bounds = id_of(&image, &topic, partition).and_then(|id| ends.get(&id));
@@ -204,6 +207,7 @@ impl Operator {
             Err(Error::NotFound(_)) if reset.topic.is_some() => Vec::new(),
             Err(error) => return Err(error),
         };
+
         let targets = self.targets(caller, &reset, commits).await?;
         let ids = targets.values().map(|(id, _)| *id).collect();
         let ends = self.ends(ids).await;
@@ -222,6 +226,7 @@ impl Operator {
                 offset,
             });
         }
+
         if !reset.dry_run {
             let commits = offsets.iter().map(|moved| Commit {
                 topic: moved.topic.clone(),
@@ -233,6 +238,7 @@ impl Operator {
             self.ask_coordinator(&reset.id, request).await?;
             self.audit(caller, "reset-group", group);
         }
+
         Ok(GroupReset {
             id: reset.id,
             dry_run: reset.dry_run,
@@ -257,6 +263,7 @@ impl Operator {
         } else if reset.partition.is_some() {
             return Err(Error::Invalid("a partition needs its topic".to_owned()));
         }
+
         let image = self.core().image();
         for commit in commits {
             let id = id_of(&image, &commit.topic, commit.partition);
@@ -266,6 +273,7 @@ impl Operator {
                 targets.insert(key, (id, Some(commit.offset)));
             }
         }
+
         if targets.is_empty() {
             let text = "the group has no committed offsets: name a topic";
             return Err(Error::Invalid(text.to_owned()));
@@ -321,6 +329,7 @@ impl Operator {
         let commits = commits_of(&snapshots);
         let ends = self.ends_of(&commits).await;
         let times = self.lag_times(&commits, &ends).await;
+
         let groups = snapshots.into_iter().map(|snapshot| {
             let commits = &snapshot.commits;
             let total = commits.iter().try_fold(0_i64, |total, commit| {

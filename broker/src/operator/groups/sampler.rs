@@ -51,6 +51,7 @@ impl Operator {
             "Age of the oldest record that a consumer group has not committed, or a share group \
              has not finished."
         )?;
+
         let stop = core.stop.clone();
         let state = Arc::downgrade(&self.0);
         let sampling = async move {
@@ -66,6 +67,7 @@ impl Operator {
                 pause = earned.clamp(SAMPLE_INTERVAL, PAUSE_MAX);
             }
         };
+
         self.core().spawn("consumer lag time", async move {
             stop.run_until_cancelled(sampling).await;
         });
@@ -79,6 +81,7 @@ impl Operator {
         let commits = commits_of(&snapshots);
         let ends = self.ends_of(&commits).await;
         let times = self.lag_times(&commits, &ends).await;
+
         let now = self.core().env.now();
         let mut histories = self.0.lag_samples.0.lock();
         histories.retain(|id, _| labels.contains_key(id));
@@ -96,6 +99,7 @@ impl Operator {
                 histories.entry(id.clone()).or_default().push(now, sample);
             }
         }
+
         set_gauge(gauge, lags);
         commits.len()
     }

@@ -90,6 +90,7 @@ impl Cursor {
                 None => topics.push((id.topic, vec![(id.index, *position)])),
             }
         }
+
         let mut times = Vec::new();
         if !self.times_ms.is_empty() {
             times.extend(
@@ -98,6 +99,7 @@ impl Cursor {
                     .map(|id| self.times_ms.get(id).copied()),
             );
         }
+
         encode_cursor(&Encoded(
             self.direction,
             self.origin,
@@ -123,6 +125,7 @@ impl Cursor {
             let Some(bounds) = ends.get(id) else {
                 return known;
             };
+
             let is_empty = bounds.start >= bounds.stable;
             let placed = || bounds.place(self.origin, bounds.stable);
             let position = known.or_else(placed).or(is_empty.then_some(bounds.start))?;

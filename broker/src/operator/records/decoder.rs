@@ -201,6 +201,7 @@ impl Decoder {
         if self.versions.len() < 2 {
             return false;
         }
+
         let fitting = self
             .versions
             .iter()
@@ -212,6 +213,7 @@ impl Decoder {
         ) {
             return false;
         }
+
         let values = |form| {
             let schemas = fitting.clone();
             schemas.filter_map(move |(_, schema)| schema.decode_as(bare, form).ok())

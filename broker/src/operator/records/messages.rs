@@ -30,6 +30,7 @@ impl Operator {
         if matches!(start, Binary::Text(text) if text.starts_with("{\"")) {
             return None;
         }
+
         let record = self
             .0
             .broker
@@ -45,9 +46,11 @@ impl Operator {
         {
             return None;
         }
+
         // A birth names its own metrics, and Sparkplug retains no other message.
         let birth = Topic::parse(birth_of(topic).unwrap_or(topic)).map(|_| Birth::default());
         let decoder = Decoder::new(Encoding::All, self.schema_versions(record.partition.topic));
+
         let permit = self.0.turns.take_for_message().await;
         let decode = move || {
             let _permit = permit;
@@ -83,6 +86,7 @@ impl Operator {
                 "JSON to encode may have at most 256 KiB".to_owned(),
             ));
         }
+
         let permit = self.0.turns.take_for_message().await;
         let encode = move || {
             let _permit = permit;

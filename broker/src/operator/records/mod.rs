@@ -226,6 +226,7 @@ impl Operator {
         if grouping.step_ms.is_some_and(|step_ms| step_ms < 1) {
             return Err(Error::Invalid("step_ms must be at least 1".to_owned()));
         }
+
         let probe = Arc::new(Probe::new(&read.search, Some(grouping))?);
         let take = |scans: &mut [Scan], _: Direction, _: i64| -> Vec<(Tally, Viewer)> {
             scans
@@ -235,6 +236,7 @@ impl Operator {
         };
         let page = self.record_page(caller, read, &probe, take).await?;
         let condition = probe.report()?;
+
         let finish = move || {
             page.map_items(|tallies| {
                 let mut items = Vec::new();
@@ -266,6 +268,7 @@ impl Operator {
             Start::Backward(origin) => Cursor::new(Direction::Backward, *origin, &ids),
             Start::Cursor(text) => Cursor::decode(text)?,
         };
+
         let mut ends = self.ends(ids.clone()).await;
         cursor.follow(&ids, &ends);
         let mut tail = Cursor::new(Direction::Forward, Origin::Latest, &ids);
@@ -285,6 +288,7 @@ impl Operator {
             "it has no leader that answers"
         };
         let mut failures: Failures = leaderless.map(|id| (*id, reason.to_owned())).collect();
+
         let scanned = self.scan(&viewers, &mut cursor, &ends, read.limit, &mut failures);
         let mut scans = scanned.await;
         let floor_ms = unscanned_ms(&cursor, &ends, &scans, &failures);
@@ -292,6 +296,7 @@ impl Operator {
         if floor_ms.is_none() {
             cursor.times_ms.clear();
         }
+
         let image = self.core().image();
         let count = |id, range| u64::try_from(image.count_offsets(id, range)).unwrap_or(0);
         let mut passed = 0_u64;
@@ -303,6 +308,7 @@ impl Operator {
             if let Some(time_ms) = next_ms.or(scan.reached_ms).filter(|_| floor_ms.is_some()) {
                 cursor.times_ms.insert(scan.viewer.id, time_ms);
             }
+
             // The differences of all pages add up, unlike the counts of parts of a thinned range.
             let end = ends
                 .get(&scan.viewer.id)
@@ -311,6 +317,7 @@ impl Operator {
             let from = |start| count(scan.viewer.id, start..end);
             passed = passed.saturating_add(from(position).abs_diff(from(scan.began)));
         }
+
         let left = ends
             .iter()
             .map(|(id, bounds)| count(*id, cursor.remaining(*id, bounds)));
@@ -324,6 +331,7 @@ impl Operator {
                 partition: viewer.id.index.0,
             })
         });
+
         Ok(RecordPage {
             items,
             next: cursor.encode(),
@@ -355,6 +363,7 @@ impl Operator {
                 (topics, None, Some(Arc::from(filter.as_str())), lens)
             }
         };
+
         let mut viewers = Vec::new();
         for topic in topics {
             let ids = partitions_of(&topic, only)?;
@@ -364,6 +373,7 @@ impl Operator {
                      first level of the filter"
                 )));
             }
+
             let has_mqtt = lens.shows(&topic);
             let has_kafka = self.allows(caller, Operation::Read, Resource::Topic(&topic.name));
             let versions = probe.uses_schemas().then(|| self.schema_versions(topic.id));
@@ -373,6 +383,7 @@ impl Operator {
             if let Some(schema) = schema.filter(|_| probe.uses_schemas()) {
                 decoder.former_ids = schema.former_ids();
             }
+
             viewers.extend(ids.into_iter().map(|id| Viewer {
                 id,
                 topic: topic.clone(),
@@ -410,6 +421,7 @@ impl Operator {
         due.rotate_left(first);
         due.sort_by_key(|(viewer, _)| Reverse(cursor.newest_ms(viewer.id)));
         due.truncate(SCANS_MAX);
+
         let shares = due.len().max(1);
         let records = if viewers
             .first()
@@ -424,6 +436,7 @@ impl Operator {
             until: self.core().env.now() + SEARCH_TIME,
             bytes: (SCANNED_BYTES / shares).clamp(SCAN_BYTES.0, SCAN_BYTES.1),
         };
+
         let deadline = self.core().env.now() + SCAN_WAIT;
         let mut work = Vec::with_capacity(due.len());
         for (viewer, bounds) in due {
@@ -447,6 +460,7 @@ impl Operator {
                 Some((id, scan.unwrap_or(Err(ScanError::TimedOut))))
             });
         }
+
         let mut results = stream::iter(work).buffer_unordered(CONCURRENCY);
         let mut scans = Vec::new();
         let mut bytes = 0;
@@ -466,6 +480,7 @@ impl Operator {
                 Err(error) => drop(failures.insert(id, error.to_string())),
             }
         }
+
         scans.sort_unstable_by_key(|scan| scan.viewer.id);
         scans
     }

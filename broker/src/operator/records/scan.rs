@@ -119,6 +119,7 @@ async fn open(core: &Arc<Core>, scan: &Scan, end: Offset) -> Result<Reader, Scan
                 break;
             }
         }
+
         if core.stop.is_cancelled() {
             return Err(ScanError::Open(ErrorCode::LeaderNotAvailable));
         }
@@ -142,10 +143,12 @@ impl Scan {
         if self.is_finished() {
             return Ok(self);
         }
+
         let Bounds { start, stable, .. } = self.bounds;
         let from = self.position;
         let is_forward = self.direction == Direction::Forward;
         let reader = open(core, &self, if is_forward { stable } else { from }).await?;
+
         let mut bytes_max = self.budget.bytes.min(READ_BYTES_MAX);
         let is_costly = self.viewer.probe.is_costly();
         let mut width = if is_costly {
@@ -157,11 +160,13 @@ impl Scan {
         let filters = LabelFilters::new([filter.unwrap_or("#")]);
         // Records that the index skips cost time but no budget, so a filtered scan is timed too.
         let is_timed = is_costly || filter.is_some();
+
         while !self.is_finished() && !self.is_spent() {
             if is_timed && self.position != from && core.env.now() >= self.budget.until {
                 Box::pin(self.note_time_reached(&reader)).await;
                 break;
             }
+
             let mut window = if is_forward {
                 self.position..stable
             } else {
@@ -186,6 +191,7 @@ impl Scan {
                 }
                 Err(error) => return Err(error.into()),
             };
+
             // A read that does not advance has found no batch in the window.
             let is_partial = window.start < chunk.next && chunk.next < window.end;
             if is_partial && !is_forward {
@@ -197,10 +203,12 @@ impl Scan {
                 window.end = chunk.next;
             }
             width = width.saturating_mul(2);
+
             if chunk.batches.is_empty() {
                 self.position = if is_forward { window.end } else { window.start };
                 continue;
             }
+
             match self.find_births(&chunk).await {
                 Ok(()) => {}
                 Err(_) if self.position != from => break,
@@ -214,6 +222,7 @@ impl Scan {
                 }
                 Err(error) => return Err(error),
             }
+
             let chunk = Arc::new(chunk);
             while window.start < window.end && !self.is_spent() {
                 let permit = operator.0.turns.take(&self.viewer.probe).await;
@@ -228,6 +237,7 @@ impl Scan {
                 };
                 let examined = core.env.blocking("read records", examine).await;
                 self = examined.ok_or(ScanError::Open(ErrorCode::LeaderNotAvailable))??;
+
                 match Box::pin(self.look_up_schemas(operator)).await {
                     Ok(()) => {}
                     // The next page begins at the batch that needs the schema.
@@ -241,6 +251,7 @@ impl Scan {
                 }
             }
         }
+
         Ok(self)
     }
 
@@ -316,6 +327,7 @@ impl Scan {
         if self.viewer.filter.is_none() {
             return;
         }
+
         let from = match self.direction {
             Direction::Forward => self.position,
             Direction::Backward => self.position.plus(-1),
@@ -326,6 +338,7 @@ impl Scan {
             at_least_one_batch: true,
             end: self.bounds.stable,
         };
+
         let runs = reader.read(read).await.map(|chunk| chunk.batches);
         let batches = runs.into_iter().flatten().flat_map(Batches::new);
         let mut headers = batches.map_while(Result::ok).map(|(header, _)| header);
@@ -353,11 +366,13 @@ impl Scan {
         if self.direction == Direction::Backward {
             batches.reverse();
         }
+
         let permit_end = self.budget.bytes.saturating_sub(BYTES_PER_PERMIT);
         for (header, bytes) in &batches {
             if self.is_spent() || self.budget.bytes <= permit_end {
                 return Ok(());
             }
+
             let mut cost = bytes.len();
             if !header.attributes.is_control() && !chunk.is_aborted(header) {
                 match self.take(header, bytes, window, core)? {
@@ -365,6 +380,7 @@ impl Scan {
                     None => return Ok(()),
                 }
             }
+
             self.budget.bytes = self.budget.bytes.saturating_sub(cost);
             self.reached_ms = Some(header.max_timestamp.0);
             self.position = match self.direction {
@@ -372,6 +388,7 @@ impl Scan {
                 Direction::Backward => header.base_offset.max(window.start),
             };
         }
+
         self.position = match self.direction {
             Direction::Forward => window.end,
             Direction::Backward => window.start,
@@ -391,6 +408,7 @@ impl Scan {
         let opened = records(bytes, core.config.storage.decompressed_batch_bytes_max)?;
         let is_mqtt = header.attributes.is_mqtt();
         let mut name = String::new();
+
         if core.config.schema.registry_url.is_some() && self.viewer.probe.uses_schemas() {
             for (index, record) in opened.iter().enumerate() {
                 self.check_time(core, index)?;
@@ -403,12 +421,14 @@ impl Scan {
                 return Ok(None);
             }
         }
+
         let (expanded, last) = self.expansion(opened.iter().map_while(Result::ok), is_mqtt, window);
         let window = match (last, self.direction) {
             (None, _) => window.clone(),
             (Some(last), Direction::Forward) => window.start..last.next(),
             (Some(last), Direction::Backward) => last..window.end,
         };
+
         let mut selected = VecDeque::new();
         for (index, record) in opened.iter().enumerate() {
             self.check_time(core, index)?;
@@ -417,6 +437,7 @@ impl Scan {
             {
                 continue;
             }
+
             if let Some(grouping) = &self.viewer.probe.grouping {
                 let group = self
                     .tally
@@ -431,6 +452,7 @@ impl Scan {
                 }
                 continue;
             }
+
             match self.direction {
                 Direction::Forward if selected.len() == self.budget.records => break,
                 Direction::Forward => selected.push_back(record),
@@ -438,6 +460,7 @@ impl Scan {
             }
             selected.truncate(self.budget.records);
         }
+
         for record in &selected {
             let shown = self.viewer.show(record, is_mqtt);
             self.budget.records -= 1;
@@ -449,6 +472,7 @@ impl Scan {
                 return Ok(None);
             }
         }
+
         let Some(last) = last else {
             return Ok(Some(opened.body_bytes() + expanded));
         };
@@ -474,6 +498,7 @@ impl Scan {
         if births.is_empty() {
             return (0, None);
         }
+
         let mut name = String::new();
         let mut records = Vec::from_iter(records.filter(|record| {
             window.contains(&record.offset)
@@ -483,6 +508,7 @@ impl Scan {
         if self.direction == Direction::Backward {
             records.reverse();
         }
+
         let mut bytes = 0;
         for record in records {
             let payload = Stored::of(&record, is_mqtt).map(Stored::bare);

@@ -56,6 +56,7 @@ impl Tally {
             }
             None => None,
         };
+
         if grouping.is_merged {
             name.clear();
         } else if !viewer.mqtt_name(record, is_mqtt, name) {
@@ -65,6 +66,7 @@ impl Tally {
                 &key[..key.len().min(KEPT_BYTES_MAX)],
             ));
         }
+
         let steps = match self.0.get_mut(name.as_str()) {
             Some(steps) => steps,
             None => self.0.entry(name.clone()).or_default(),
@@ -120,6 +122,7 @@ impl Group {
         if is_last {
             self.last_ms = record.timestamp.0;
         }
+
         if let Some(number) = number {
             let share = 1.0 / self.count as f64;
             let old = self.numbers;

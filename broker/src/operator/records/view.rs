@@ -213,6 +213,7 @@ impl Viewer {
                 header_count: record.headers.len(),
             }
         });
+
         let mut name = String::new();
         let is_named = self.mqtt_name(record, is_mqtt, &mut name);
         bytes += name.len() + record.headers.len().min(HEADERS_MAX) * OVERHEAD_BYTES;
@@ -222,6 +223,7 @@ impl Viewer {
                 |(name, value): (&[u8], Option<&[u8]>)| name.len() + value.map_or(0, <[u8]>::len);
             bytes += record.headers.iter().map(size).sum::<usize>();
         }
+
         let decoded = self.decoded(record, is_mqtt);
         let fields = self.extracted(record, is_mqtt);
         let added = fields
@@ -232,6 +234,7 @@ impl Viewer {
         bytes += added
             .map(|part| part.bytes.min(self.bytes_max))
             .sum::<usize>();
+
         let record = Record {
             topic: self.topic.name.clone(),
             partition: self.id.index.0,

@@ -52,6 +52,7 @@ impl Trial {
         let Some(value) = record.value.as_ref().map(bytes) else {
             return;
         };
+
         let is_publish = record.source == "mqtt";
         let headers = record.kafka.map(|view| view.headers).unwrap_or_default();
         let mark = headers
@@ -63,6 +64,7 @@ impl Trial {
             None => schema.own_prefix_len(&value).unwrap_or(0),
         };
         let payload = value.get(prefix_bytes..).unwrap_or(&value);
+
         let Err(error) = schema.fit(payload) else {
             if !payload.is_empty()
                 && (versions.iter()).all(|(_, version)| version.knows_no_field_of(payload))
@@ -71,6 +73,7 @@ impl Trial {
             }
             return;
         };
+
         let mqtt_topic = record.mqtt.map(|view| view.topic);
         self.result.invalid += 1;
         if is_publish {
@@ -79,6 +82,7 @@ impl Trial {
             (self.newest_invalid_publish)
                 .get_or_insert_with(|| format!("one on {topic} ({error})"));
         }
+
         let client_id = headers
             .iter()
             .find_map(|header| value_if(header, b"mqtt.client"));
@@ -128,6 +132,7 @@ impl Operator {
             let text = format!("the limit must be from 1 to {CHECKED_RECORDS_MAX}");
             return Err(Error::Invalid(text));
         }
+
         let present = self
             .core()
             .newest_image()
@@ -140,6 +145,7 @@ impl Operator {
                 None => present.ok_or_else(|| no_schema(name))?,
                 new => Arc::new(Plan::new(None, new)?.schema),
             };
+
         let schema = Arc::new(CompiledSchema::new(settings));
         let trial = Box::pin(self.try_records(caller, name, schema, check.limit));
         Ok(trial.await?.result)
@@ -167,6 +173,7 @@ impl Operator {
                 search: Search::default(),
             };
             let page = Box::pin(self.records(caller, &read)).await?;
+
             let schema = schema.clone();
             let records = page.items;
             let work = move || {
@@ -177,6 +184,7 @@ impl Operator {
                 trial
             };
             trial = self.off_workers(work).await?;
+
             if !page.more || trial.result.checked >= limit || self.core().env.now() >= deadline {
                 trial.result.complete = !page.more && page.unavailable.is_empty();
                 trial.result.unavailable = page.unavailable;

@@ -47,6 +47,7 @@ fn changes(present: Option<&TopicSchema>, new: &TopicSchema) -> Vec<String> {
             ("frame", schema.frame.to_string()),
         ]
     };
+
     let new = properties(new).into_iter();
     let Some(present) = present else {
         return new.map(|(name, value)| format!("{name}={value}")).collect();
@@ -70,6 +71,7 @@ impl Operator {
         let image = self.core().newest_image().await?;
         let topic = image.topic(&asked.topic);
         topic.map_or(Ok(()), |topic| check_may_have_schema(&image, topic))?;
+
         let present = topic.and_then(|topic| image.schemas.get(&topic.id).map(Arc::as_ref));
         let plan = Box::pin(self.plan_declared(&image, present, &asked)).await?;
         let versions = &plan.schema.versions;
@@ -81,6 +83,7 @@ impl Operator {
             drops_versions: present.is_some_and(|old| !old.versions.iter().all(is_kept)),
             warnings: Vec::new(),
         };
+
         if registers {
             self.registry()?;
             outcome.changes.push("register".to_owned());
@@ -88,6 +91,7 @@ impl Operator {
         if plan.schema.on_invalid == OnInvalid::DeadLetter {
             dead_letter_name(&image, &asked.topic)?;
         }
+
         if !asked.dry_run && !outcome.changes.is_empty() {
             let missing = || Error::NotFound(format!("topic '{}' does not exist", asked.topic));
             let topic = topic.ok_or_else(missing)?;
@@ -109,6 +113,7 @@ impl Operator {
         if asked.versions.len() > VERSIONS_MAX {
             return Err(miscounted());
         }
+
         let unknown = || Error::Invalid("the format must be protobuf, avro or json".to_owned());
         let format = asked.format.as_deref();
         let format = format.map(|name| Format::from_name(name).ok_or_else(unknown));
@@ -127,6 +132,7 @@ impl Operator {
             }
             plan = Some(Plan::new(so_far, Some((format, version)))?);
         }
+
         let mut plan = plan.ok_or_else(miscounted)?;
         plan.set_effects(Some(asked.on_invalid), Some(asked.frame))?;
         if asked.drop_older {

@@ -160,6 +160,7 @@ impl Operator {
         if set.register && set.source.files.is_empty() {
             return Err(Error::Invalid("only a file can be registered".to_owned()));
         }
+
         let present = image.schemas.get(&topic.id).map(Arc::as_ref);
         let new = Box::pin(self.new_version(set.source, present, None)).await?;
         if let Some((format, version)) = &new
@@ -167,12 +168,14 @@ impl Operator {
         {
             self.check_for_level_5(source_of(*format, version)).await?;
         }
+
         let changes_versions = new.is_some() || set.drop_older;
         let mut plan = Plan::new(present, new)?;
         plan.set_effects(set.on_invalid, set.frame)?;
         if set.drop_older {
             plan.drop_older();
         }
+
         let committed =
             self.commit_schema(caller, &image, &topic, plan, set.register, changes_versions);
         Box::pin(committed).await
@@ -198,6 +201,7 @@ impl Operator {
         let dead_letters = has_dead_letters
             .then(|| dead_letter_name(image, name))
             .transpose()?;
+
         let _reserved = Box::pin(self.reserve_schema_memory(topic.id, &plan.schema)).await?;
         if register {
             Box::pin(self.register(name, &mut plan)).await?;
@@ -205,12 +209,14 @@ impl Operator {
         if image.feature_level < FeatureLevel::V6 {
             plan.drop_former_ids();
         }
+
         let Plan {
             mut schema,
             mut warnings,
         } = plan;
         schema.revision = image.version;
         let schema = Arc::new(schema);
+
         let compiled = Arc::new(CompiledSchema::new(schema.clone()));
         let compiling = compiled.clone();
         let versions = self.off_workers(move || compiling.versions()).await?;
@@ -225,12 +231,14 @@ impl Operator {
             let older = self.warn_of_older_versions(&schema, compiled.clone());
             warnings.extend(older.await?);
         }
+
         if let Some(name) = dead_letters {
             self.ensure_dead_letter_topic(image, name).await?;
         }
         self.alter_schema(topic, present, Some(schema.clone()))
             .await?;
         self.audit(caller, "set-schema", Resource::Topic(name));
+
         if holds_back_more {
             warnings.extend(self.warn_of_traffic(caller, name, compiled).await);
         }

@@ -70,6 +70,7 @@ impl Plan {
                  fits {message} is now taken for one: give each kind of message its own topic"
             ));
         }
+
         let same = versions.iter().position(|known| {
             let texts = known.files.iter().map(|file| &file.text);
             known.message == new.message && texts.eq(new.files.iter().map(|file| &file.text))
@@ -91,12 +92,14 @@ impl Plan {
                 + 1;
         }
         versions.insert(0, new);
+
         if self.schema.format == SchemaFormat::Avro && versions.len() > 1 && same != Some(0) {
             let text = "bare Avro does not tell its version, so all devices must now send this \
                         one, and the tools show no fields where two versions read a payload \
                         differently";
             self.warnings.push(text.to_owned());
         }
+
         if let Some(oldest) = self.keep_newest(VERSIONS_MAX).first() {
             let text = format!(
                 "version {oldest} was dropped, because a topic keeps {VERSIONS_MAX} versions"

@@ -36,6 +36,7 @@ impl Operator {
         if asked == SchemaSource::default() {
             return Ok(None);
         }
+
         let (id, mut source) = match (&asked.subject, asked.files.is_empty()) {
             (Some(subject), true) => {
                 let found = self.registry()?.subject(subject, asked.version).await;
@@ -52,6 +53,7 @@ impl Operator {
             }
             _ => return Err(invalid("give either files, or a subject and its version")),
         };
+
         let format = match source.format {
             Format::Protobuf => SchemaFormat::Protobuf,
             _ if asked.message.is_some() => return Err(invalid("only Protobuf has messages")),
@@ -62,12 +64,14 @@ impl Operator {
         source.message = asked
             .message
             .or_else(|| present?.versions.first()?.message.clone());
+
         let compile = move || {
             source.drop_comments_if_too_large();
             Schema::compile(&source).map(|schema| (schema, source.files))
         };
         let compiled = self.off_workers(compile).await?;
         let (schema, files) = compiled.map_err(|error| Error::Invalid(error.to_string()))?;
+
         let files = files.into_iter();
         let version = SchemaVersion {
             version: 0,

@@ -45,6 +45,7 @@ impl Operator {
     ) -> Result<Reservation, Error> {
         let new_bytes = self.measure_schema(Arc::new(new.clone())).await?;
         let mut sizes = self.0.schema_total.0.lock().await;
+
         // The image is read afterwards, so that it has each change that is no longer in flight.
         sizes.in_flight.retain(|growth| growth.strong_count() > 0);
         let in_flight = sizes.in_flight.iter().filter_map(Weak::upgrade);
@@ -56,6 +57,7 @@ impl Operator {
                 .get(id)
                 .is_some_and(|schema| schema.revision == *revision)
         });
+
         let mut growth = new_bytes;
         if let Some(present) = image.schemas.get(&topic) {
             growth = growth.saturating_sub(self.stored_bytes(&mut sizes, topic, present).await?);
@@ -63,6 +65,7 @@ impl Operator {
         if growth == 0 {
             return Ok(Reservation::default());
         }
+
         for (id, other) in &image.schemas {
             if *id != topic && total_bytes <= TOTAL_BYTES_MAX {
                 total_bytes += self.stored_bytes(&mut sizes, *id, other).await?;
@@ -76,6 +79,7 @@ impl Operator {
                 new_bytes.div_ceil(1 << 10),
             )));
         }
+
         let reservation = Arc::new(growth);
         sizes.in_flight.push(Arc::downgrade(&reservation));
         Ok(reservation)

@@ -53,6 +53,7 @@ impl Operator {
                  tried, because {reason}"
             )]
         };
+
         if !self.allows(caller, Operation::Read, Resource::Topic(topic)) {
             return untried("that needs Read on the topic");
         }
@@ -60,6 +61,7 @@ impl Operator {
         let Ok(Ok(mut trial)) = self.core().env.timeout(TRIAL_TIME, trial).await else {
             return untried("they could not be read in time");
         };
+
         let mut warnings = std::mem::take(&mut trial.result.warnings);
         if let Some(example) = trial.newest_invalid_publish {
             warnings.push(format!(

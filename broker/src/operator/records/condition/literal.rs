@@ -60,6 +60,7 @@ fn has_junction(text: &str) -> bool {
     else {
         return false;
     };
+
     let from_junction = &words[at + 1..];
     let lists_values = at == 0 && text.contains(' ') && from_junction[0].eq_ignore_ascii_case("or");
     lists_values

@@ -215,6 +215,7 @@ impl Condition {
         let Some(number) = number else {
             return Some(str::cmp(&payload::text(found), text));
         };
+
         if let Some(wanted) = loose_number(text) {
             return compare(&number, &wanted);
         }

@@ -37,6 +37,7 @@ pub(super) fn decode(bytes: &[u8], encoding: Encoding) -> Option<(Encoding, Valu
     if bytes.len() > BYTES_MAX {
         return None;
     }
+
     let whole = |item: fn(&mut PayloadReader<'_>, usize) -> Option<Value>| {
         let mut input = PayloadReader {
             rest: bytes,
@@ -44,6 +45,7 @@ pub(super) fn decode(bytes: &[u8], encoding: Encoding) -> Option<(Encoding, Valu
         };
         item(&mut input, DEPTH_MAX).filter(|_| input.rest.is_empty())
     };
+
     let value = match encoding {
         Encoding::Auto => return detect(bytes),
         Encoding::Json => serde_json::from_slice(bytes).ok(),
