@@ -179,8 +179,13 @@ impl Sampler {
     /// Adds the new traffic to the metrics of the first topics by name, and removes the series of
     /// all other topics.
     fn count(&mut self, image: &Image, added: &BTreeMap<TopicId, TrafficDelta>) {
-        let first = image.topics.iter().take(TOPIC_LABELS_MAX);
-        let first: HashMap<_, _> = first.map(|(name, id)| (*id, name.clone())).collect();
+        let first: HashMap<_, _> = image
+            .topics
+            .iter()
+            .take(TOPIC_LABELS_MAX)
+            .map(|(name, id)| (*id, name.clone()))
+            .collect();
+
         let stale = self
             .labelled
             .iter()

@@ -180,13 +180,15 @@ fn is_unnumbered(sequence: &u64) -> bool {
 fn oldest_first(mut backups: Vec<Descriptor>) -> Vec<Descriptor> {
     backups.sort_by_key(|backup| (backup.sequence, backup.info.time_ms));
     let mut latest_ms = BTreeMap::new();
-    let timed = backups.into_iter().map(|backup| {
-        let of_cluster = latest_ms.entry(backup.info.cluster_id.clone());
-        let latest_ms = of_cluster.or_insert(i64::MIN);
-        *latest_ms = backup.info.time_ms.max(*latest_ms);
-        (*latest_ms, backup)
-    });
-    let mut timed: Vec<_> = timed.collect();
+    let mut timed: Vec<_> = backups
+        .into_iter()
+        .map(|backup| {
+            let of_cluster = latest_ms.entry(backup.info.cluster_id.clone());
+            let latest_ms = of_cluster.or_insert(i64::MIN);
+            *latest_ms = backup.info.time_ms.max(*latest_ms);
+            (*latest_ms, backup)
+        })
+        .collect();
     timed.sort_by_key(|(time_ms, _)| *time_ms);
     timed.into_iter().map(|(_, backup)| backup).collect()
 }
@@ -260,11 +262,13 @@ impl Descriptor {
             return Err(damaged(key, newer_format(format)));
         }
 
-        let json = fields.next().and_then(|rest| rest.strip_suffix("]\n"));
-        let json = json.filter(|json| format.and(crc) == Some(crc32c::crc32c(json.as_bytes())));
-        let decoded = json.and_then(|json| serde_json::from_str::<Self>(json).ok());
-        let decoded = decoded.filter(|descriptor| descriptor.key() == key);
-        decoded.ok_or_else(|| damaged(key, "damaged or cut short"))
+        let json = fields
+            .next()
+            .and_then(|rest| rest.strip_suffix("]\n"))
+            .filter(|json| format.and(crc) == Some(crc32c::crc32c(json.as_bytes())));
+        json.and_then(|json| serde_json::from_str::<Self>(json).ok())
+            .filter(|descriptor| descriptor.key() == key)
+            .ok_or_else(|| damaged(key, "damaged or cut short"))
     }
 
     /// Builds the error for a corrupt object of this backup, with the object's full key in the
@@ -441,7 +445,10 @@ impl Archive {
             };
 
             let mut entries = Vec::new();
-            let mut is_partial = (backup.info.missing.iter())
+            let mut is_partial = backup
+                .info
+                .missing
+                .iter()
                 .any(|range| range.topic == whole.topic && range.partition == whole.partition);
             for entry in listed.entries {
                 bytes += entry.bytes;

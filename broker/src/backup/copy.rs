@@ -270,7 +270,7 @@ impl Copier<'_> {
         self.job.update(|status| status.done += 1);
         Ok(Copied {
             id,
-            manifest: manifest.filter(|_| !entries.is_empty()),
+            manifest: if entries.is_empty() { None } else { manifest },
             packs: entries.len(),
             bytes: entries.iter().map(|entry| entry.bytes).sum(),
             needs_later_cut: is_disturbed && from < cut.end(),

@@ -157,8 +157,10 @@ impl Cut {
             return Ok(None);
         }
 
-        let newest = offsets.newest.into_iter();
-        let chunks = newest.flat_map(|(index, values)| values.into_chunks(Store::Offsets, index.0));
+        let chunks = offsets
+            .newest
+            .into_iter()
+            .flat_map(|(index, values)| values.into_chunks(Store::Offsets, index.0));
         Ok(Some(Self {
             partitions,
             offsets: chunks.collect(),

@@ -210,8 +210,7 @@ async fn seal(core: &Core, bases: &[(PartitionId, Offset)]) -> Result<(), Backup
         let image = core.image();
         let mut waiting = Vec::new();
         for &(id, _) in bases {
-            let record = image.partition(id);
-            let record = record.filter(|record| {
+            let record = image.partition(id).filter(|record| {
                 record
                     .restored
                     .is_some_and(|restored| restored.raised_base.is_some())

@@ -280,8 +280,10 @@ impl Broker {
         let job = self.job.clone();
         let stop = self.core.stop.clone();
         self.core.spawn(operation, async move {
-            let result = stop.run_until_cancelled(work).await;
-            let result = result.unwrap_or(Err(BackupError::Stopping));
+            let result = stop
+                .run_until_cancelled(work)
+                .await
+                .unwrap_or(Err(BackupError::Stopping));
             match &result {
                 Ok(BackupInfo { id, missing, .. }) if !missing.is_empty() => tracing::error!(
                     backup = %id, ranges = missing.len(), first = %missing[0],

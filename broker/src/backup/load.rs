@@ -90,8 +90,7 @@ async fn choose(archive: &Archive, id: Option<Uuid>) -> Result<Descriptor, Backu
         return Err(Ambiguity::Unreadable(error.clone()).into());
     }
 
-    let newest = backups.pop();
-    let newest = newest.ok_or(BackupError::UnknownBackup)?;
+    let newest = backups.pop().ok_or(BackupError::UnknownBackup)?;
     if backups
         .iter()
         .any(|backup| backup.info.cluster_id != newest.info.cluster_id)
@@ -101,11 +100,12 @@ async fn choose(archive: &Archive, id: Option<Uuid>) -> Result<Descriptor, Backu
     if !newest.info.topics.is_empty() && !backups.is_empty() {
         return Err(Ambiguity::SomeTopics.into());
     }
-    let complete = backups
-        .iter()
-        .rev()
-        .find(|backup| backup.info.is_complete());
-    if let Some(complete) = complete.filter(|_| !newest.info.is_complete()) {
+    if !newest.info.is_complete()
+        && let Some(complete) = backups
+            .iter()
+            .rev()
+            .find(|backup| backup.info.is_complete())
+    {
         return Err(Ambiguity::Incomplete {
             newest: newest.info.id,
             complete: complete.info.id,
@@ -262,7 +262,8 @@ impl Broker {
             let removed_below = compacted
                 .filter_map(|segment| segment.end)
                 .fold(record.log_start, Ord::max);
-            let has_left_out = (entries.iter())
+            let has_left_out = entries
+                .iter()
                 .any(|entry| entry.end > removed_below && !named.contains(&entry.id));
             if awaits_other || has_left_out {
                 return Err(BackupError::OtherRecords(self.core.partition_name(id)));
@@ -352,8 +353,11 @@ impl Broker {
             loads.push(load.boxed());
         }
 
-        let loaded = stream::iter(loads).buffer_unordered(PARTITIONS_AT_ONCE);
-        loaded.try_collect::<Vec<()>>().await.map(drop)
+        stream::iter(loads)
+            .buffer_unordered(PARTITIONS_AT_ONCE)
+            .try_collect::<Vec<()>>()
+            .await
+            .map(drop)
     }
 
     /// Returns the segment with this id and epoch if its content must still be restored. Returns

@@ -303,8 +303,7 @@ impl Broker {
         let topics = image
             .topics
             .values()
-            .filter_map(|id| image.topic_by_id(*id));
-        let topics = topics
+            .filter_map(|id| image.topic_by_id(*id))
             .filter(|topic| !topic.internal)
             .map(|topic| CatalogTopic {
                 id: topic.id,
@@ -314,7 +313,8 @@ impl Broker {
                 configs: topic.configs.clone().into_iter().collect(),
                 layers: layers_for_backup(&self.core, &image, topic),
                 is_tiered: topic.is_tiered(),
-                ends: ((0..).zip(&topic.partitions))
+                ends: (0..)
+                    .zip(&topic.partitions)
                     .filter_map(|(index, record)| {
                         let topic = topic.id;
                         let index = PartitionIndex(index);
@@ -331,9 +331,10 @@ impl Broker {
 
         let stores = Store::ALL.map(|store| (store, store.partition_count(&self.core)));
         let optional = [Store::Delayed, Store::Shares, Store::SetAside]
-            .map(|store| (store, store.partition_count(&self.core)));
-        let optional = optional.into_iter().filter(|(_, count)| *count > 0);
-        let groups = image.group_configs.clone().into_iter();
+            .map(|store| (store, store.partition_count(&self.core)))
+            .into_iter()
+            .filter(|(_, count)| *count > 0);
+
         let routes = image.mqtt_routes.with_closures();
         Ok(Catalog {
             id: Uuid::from_bytes(self.core.env.random_uuid()),
@@ -343,7 +344,11 @@ impl Broker {
             stores: stores.into_iter().chain(optional).collect(),
             next_producer_id: image.next_producer_id,
             broker_configs: image.broker_configs.clone().into_iter().collect(),
-            group_configs: (groups.map(|(group, configs)| (group, configs.into_iter().collect())))
+            group_configs: image
+                .group_configs
+                .clone()
+                .into_iter()
+                .map(|(group, configs)| (group, configs.into_iter().collect()))
                 .collect(),
             levels: image.routes.clone().into_iter().collect(),
             mqtt_routes: routes.map(|route| (**route).clone()).collect(),

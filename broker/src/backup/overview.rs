@@ -98,8 +98,9 @@ impl Broker {
     /// Lists the store of scheduled backups as this node sees it.
     pub(crate) async fn backup_overview(&self) -> Backups {
         let config = &self.core.config;
-        let url = config.value_of("mainstem.backup.url");
-        let url = url.filter(|url| !url.is_empty());
+        let url = config
+            .value_of("mainstem.backup.url")
+            .filter(|url| !url.is_empty());
         let interval_ms = Some(config.backup.interval_ms).filter(|ms| *ms > 0 && url.is_some());
 
         let mut items = Vec::new();
@@ -174,7 +175,9 @@ impl Broker {
         };
 
         // A backup that was taken by hand since the failure makes the failure irrelevant.
-        if let Some(error) = self.job.scheduled_error().filter(|_| is_older_than(1)) {
+        if let Some(error) = self.job.scheduled_error()
+            && is_older_than(1)
+        {
             let reason = format!("The scheduled backup has failed: {error}.");
             return (BackupState::Failed, reason);
         }

@@ -76,8 +76,10 @@ impl<'a> Lock<'a> {
             // An older lock of this node is stale, because a node runs one job at a time.
             let holder = image.brokers.values().find(|broker| {
                 let is_live = !broker.fenced && broker.id != self.core.node_id();
-                let member = image.member(broker.id).filter(|_| is_live);
-                member.is_some_and(|member| key.starts_with(&prefix_of(&self.prefix, member)))
+                is_live
+                    && image
+                        .member(broker.id)
+                        .is_some_and(|member| key.starts_with(&prefix_of(&self.prefix, member)))
             });
             if let Some(node) = holder.map(|broker| broker.id) {
                 return Err(BackupError::Locked(node));
@@ -176,7 +178,6 @@ impl<'a> Lock<'a> {
     pub(super) async fn prune(&self, newest: Option<&BackupInfo>) -> Result<(), BackupError> {
         let archive = self.archive;
         let cluster_id = self.core.image().cluster_id.clone();
-        let cluster_id = cluster_id.as_str();
         let prefix = format!("{NOTICES}{cluster_id}/");
         let mut notices = keys(&*archive.store, &prefix).await?;
 
@@ -187,7 +188,7 @@ impl<'a> Lock<'a> {
             archive.store.delete(&key).await?;
         }
 
-        let (backups, damage) = archive.list(Some(cluster_id), None).await?;
+        let (backups, damage) = archive.list(Some(&cluster_id), None).await?;
         if newest.is_some_and(|newest| !backups.iter().any(|backup| backup.info.id == newest.id)) {
             return Err(BackupError::NotListed);
         }
@@ -197,7 +198,8 @@ impl<'a> Lock<'a> {
             .rev()
             .find(|backup| backup.info.is_complete());
         let newest_complete = complete.map(|backup| backup.info.id);
-        let disputed = disputed_sequence(archive, cluster_id).await?;
+        let disputed = disputed_sequence(archive, &cluster_id).await?;
+
         let mut kept = Vec::new();
         let mut scheduled = 1;
         for backup in backups.into_iter().rev() {
@@ -219,15 +221,17 @@ impl<'a> Lock<'a> {
         if let Some(error) = damage.first() {
             return Err(error.clone().into());
         }
-        let data: &dyn Store = &archive.data(cluster_id);
+        let data: &dyn Store = &archive.data(&cluster_id);
         let mut needed = BTreeSet::new();
         for backup in &kept {
             needed.insert(backup.state.clone());
             for name in &backup.manifests {
                 if needed.insert(name.clone()) {
                     let manifest = backup.manifest(data, name).await?;
-                    let named = manifest.keys(data).await;
-                    let named = named.map_err(|error| backup.failed(error))?;
+                    let named = manifest
+                        .keys(data)
+                        .await
+                        .map_err(|error| backup.failed(error))?;
                     needed.extend(named.iter().map(Key::to_string));
                 }
             }

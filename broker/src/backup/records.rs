@@ -132,7 +132,9 @@ impl Store {
         let image = core.image();
         // Without a replica, this node knows only where the last segment begins.
         let last = id.and_then(|id| image.partition(id)?.segments.last());
-        let end = (replica.map(|replica| replica.ends().log_end)).max(last.map(|last| last.base));
+        let end = replica
+            .map(|replica| replica.ends().log_end)
+            .max(last.map(|last| last.base));
         MissingRange {
             topic: self.topic_name().to_owned(),
             partition,
@@ -158,8 +160,10 @@ impl Store {
         self.is_kept(record.key).then(|| {
             // A user's id may be the offset of the user's record. A backup keeps no offsets, so the
             // id is written into the value.
-            let user = record.value.filter(|_| self == Self::Users);
-            let user = user.and_then(|value| Users::record_with_id(value, record.offset));
+            let user = match record.value {
+                Some(value) if self == Self::Users => Users::record_with_id(value, record.offset),
+                _ => None,
+            };
             let value = user.or_else(|| record.value.map(<[u8]>::to_vec)).map(Blob);
             Entry::Record(Blob(record.key.to_vec()), value, producer)
         })
@@ -202,9 +206,12 @@ impl Newest {
                 self.pending.entry(producer).or_default().insert(key, value);
             }
             Entry::Marker(producer, is_commit) => {
-                let pending = self.pending.remove(&producer).filter(|_| is_commit);
-                for (key, value) in pending.into_iter().flatten() {
-                    self.set(key, value);
+                if let Some(pending) = self.pending.remove(&producer)
+                    && is_commit
+                {
+                    for (key, value) in pending {
+                        self.set(key, value);
+                    }
                 }
             }
         }
@@ -223,8 +230,9 @@ impl Newest {
         let mut records: Vec<(Blob, Blob)> = Vec::new();
         if store == Store::Sessions {
             let all = self.values.iter();
-            let kept = mqtt::persistent(all.map(|(key, value)| (&key.0[..], &value.0[..])));
-            let kept = kept.into_iter().map(Blob);
+            let kept = mqtt::persistent(all.map(|(key, value)| (&key.0[..], &value.0[..])))
+                .into_iter()
+                .map(Blob);
             records.extend(kept.filter_map(|key| self.values.remove_entry(&key)));
         } else {
             records.extend(self.values);
@@ -234,9 +242,9 @@ impl Newest {
         let mut bytes = 0;
         for (key, value) in records {
             bytes += key.0.len() + value.0.len();
-            match chunks.last_mut().filter(|_| bytes < CHUNK_BYTES) {
-                Some(chunk) => chunk.records.push((key, value)),
-                None => {
+            match chunks.last_mut() {
+                Some(chunk) if bytes < CHUNK_BYTES => chunk.records.push((key, value)),
+                _ => {
                     bytes = key.0.len() + value.0.len();
                     let records = vec![(key, value)];
                     chunks.push(Chunk {
@@ -340,11 +348,10 @@ impl Broker {
 
     async fn mark_removed_users(&self, store: Store, page: &mut Page) -> Result<(), BackupError> {
         let names_users = !matches!(store, Store::Users | Store::Offsets);
-        let Some(users) = self
-            .security()
-            .filter(|_| names_users)
-            .map(|enabled| enabled.users())
-        else {
+        if !names_users {
+            return Ok(());
+        }
+        let Some(users) = self.security().map(|enabled| enabled.users()) else {
             return Ok(());
         };
 

@@ -73,8 +73,9 @@ impl Broker {
         source: PartitionIndex,
         records: Vec<KeyValue>,
     ) -> Result<(), BackupError> {
-        let topic = InternalTopic::find(&self.core, store.topic_name());
-        let topic = topic.ok_or(BackupError::InvalidRecords)?;
+        let topic = InternalTopic::find(&self.core, store.topic_name())
+            .ok_or(BackupError::InvalidRecords)?;
+
         // The home partition gets the offset vectors of `source`, to which later chunks refer.
         let home = match store {
             _ if source.0 < 0 => return Err(BackupError::InvalidRecords),
@@ -141,11 +142,13 @@ impl Broker {
         for (id, stored) in moved {
             for entry in &stored.entries {
                 let key = entry.pack.to_string();
-                let batches = mainstem_tier::Store::get(&data, &key, entry.log_range()).await;
-                let batches = batches
+                let batches = mainstem_tier::Store::get(&data, &key, entry.log_range())
+                    .await
                     .map_err(|error| backup.failed(ObjectError::of_request(entry.pack, error)))?;
-                let pending = self.split_presence(*id, batches, stored.log_start);
-                let pending = pending.map_err(|_| BackupError::InvalidRecords)?;
+                let pending = self
+                    .split_presence(*id, batches, stored.log_start)
+                    .map_err(|_| BackupError::InvalidRecords)?;
+
                 self.check_run(caller, run).await?;
                 self.append_pending(run, pending).await?;
                 job.update(|status| status.bytes += entry.bytes);
@@ -170,11 +173,15 @@ impl Broker {
             return;
         };
 
-        let records = chunk.records.drain(..);
-        let records = records.map(|(key, value)| (key.0, value.0)).collect();
+        let records = chunk
+            .records
+            .drain(..)
+            .map(|(key, value)| (key.0, value.0))
+            .collect();
         let count = Store::Sessions.partition_count(&self.core);
-        let restarted = restart_share_states(records, topic.id, count).into_iter();
-        let restarted = restarted.map(|(key, value)| (Blob(key), Blob(value)));
+        let restarted = restart_share_states(records, topic.id, count)
+            .into_iter()
+            .map(|(key, value)| (Blob(key), Blob(value)));
         chunk.records.extend(restarted);
     }
 
@@ -216,7 +223,10 @@ impl Broker {
             check_stored(&batch)?;
             for record in records(&batch, limit)?.iter() {
                 let record = record?;
-                let Some(client) = record.key.filter(|_| record.offset >= log_start) else {
+                if record.offset < log_start {
+                    continue;
+                }
+                let Some(client) = record.key else {
                     continue;
                 };
 
@@ -243,8 +253,9 @@ impl Broker {
         for (id, records) in pending {
             // The restore may have just created the partition.
             let opened = core.reader_when_open(id).await;
-            let writer = opened.and_then(|_| core.queued_writer(id));
-            let writer = writer.map_err(|code| unavailable(core, id, code))?;
+            let writer = opened
+                .and_then(|_| core.queued_writer(id))
+                .map_err(|code| unavailable(core, id, code))?;
             for records in into_batches(records) {
                 let ack = Ack::Durable;
                 let append = Append::Records { records, ack };
@@ -269,7 +280,9 @@ fn into_batches(
     let mut bytes = 0;
     for (record, timestamp) in records {
         bytes += record.size_bytes();
-        if let Some(batch) = batches.last_mut().filter(|_| bytes <= CHUNK_BYTES) {
+        if bytes <= CHUNK_BYTES
+            && let Some(batch) = batches.last_mut()
+        {
             batch.push((record, timestamp));
         } else {
             bytes = record.size_bytes();

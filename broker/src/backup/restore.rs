@@ -211,7 +211,10 @@ impl Broker {
     /// Returns the updated metadata.
     async fn make_room_for_presence(&self, catalog: &Catalog) -> Result<Arc<Image>, BackupError> {
         if let Some(own) = self.core.image().presence_topic()
-            && (catalog.topics.iter()).any(|topic| topic.name == own.name && topic.id != own.id)
+            && catalog
+                .topics
+                .iter()
+                .any(|topic| topic.name == own.name && topic.id != own.id)
         {
             let delete = Command::DeleteTopic { id: own.id };
             self.core.metadata.propose(delete).await?;
@@ -352,7 +355,11 @@ impl Broker {
         }
 
         // The `seq` of a presence record is its offset, and must never fall.
-        let own_gap = gap.filter(|_| topic.origin != TopicOrigin::Internal);
+        let own_gap = if topic.origin == TopicOrigin::Internal {
+            None
+        } else {
+            gap
+        };
         let indexes = (0..).take(count).map(PartitionIndex);
         let histories = Vec::from_iter(
             indexes.map(|index| self.history(topic, index, continuation, own_gap, stored)),
@@ -396,8 +403,10 @@ impl Broker {
 
         // Without records, every old position continues at the first new offset, without a reset.
         let log_start = stored.map_or(Offset::ZERO, |records| records.log_start);
-        let old_end = topic.ends.get(index.0.unsigned_abs() as usize);
-        let old_end = old_end.map_or(log_start, |(end, _)| log_start.max(*end));
+        let old_end = topic
+            .ends
+            .get(index.0.unsigned_abs() as usize)
+            .map_or(log_start, |(end, _)| log_start.max(*end));
         let hidden = topic
             .shown_ends
             .binary_search_by_key(&index, |(index, _)| *index);
@@ -423,8 +432,10 @@ impl Broker {
     ) -> Result<RestoreState, BackupError> {
         self.check_super_user(caller)?;
         let image = self.newest_image().await?;
-        let state = image.restore.filter(|_| image.is_restoring_in(run));
-        state.ok_or(BackupError::TakenOver)
+        match image.restore {
+            Some(state) if image.is_restoring_in(run) => Ok(state),
+            _ => Err(BackupError::TakenOver),
+        }
     }
 
     /// Restores one batch of a backup's users, offsets, sessions or messages into the internal
@@ -450,30 +461,32 @@ impl Broker {
 
         let users = self.security().map(|enabled| enabled.users());
         let now = self.core.env.wall_ms();
-        let records = chunk
+        let backed_up = chunk
             .records
             .into_iter()
             .map(|(key, value)| (key.0, value.0));
         if let (Store::Users, Some(users)) = (chunk.store, users) {
-            return users.restore_in(Some(run), records.collect()).await;
+            return users.restore_in(Some(run), backed_up.collect()).await;
         }
 
-        let records = records.map(|(key, value)| {
-            let value = match chunk.store {
-                Store::Users => None,
-                Store::Offsets => with_commit_time(value, now),
-                Store::Sessions => mqtt::restored_session(&key, value, users, now),
-                Store::Retained => mqtt::restored_retained(&value, users),
-                Store::Delayed => mqtt::restored_delayed(value, users),
-                Store::Shares | Store::SetAside => Some(value.into()),
-            };
-            let key = key.into();
-            let value = Some(value?);
-            Some(KeyValue { key, value })
-        });
-        let records: Option<Vec<KeyValue>> = records.collect();
-        let records = records.filter(|records| !records.is_empty());
-        let records = records.ok_or(BackupError::InvalidRecords)?;
+        let records = backed_up
+            .map(|(key, value)| {
+                let value = match chunk.store {
+                    Store::Users => None,
+                    Store::Offsets => with_commit_time(value, now),
+                    Store::Sessions => mqtt::restored_session(&key, value, users, now),
+                    Store::Retained => mqtt::restored_retained(&value, users),
+                    Store::Delayed => mqtt::restored_delayed(value, users),
+                    Store::Shares | Store::SetAside => Some(value.into()),
+                };
+                let key = key.into();
+                let value = Some(value?);
+                Some(KeyValue { key, value })
+            })
+            .collect::<Option<Vec<KeyValue>>>()
+            .filter(|records| !records.is_empty())
+            .ok_or(BackupError::InvalidRecords)?;
+
         let source = PartitionIndex(chunk.partition);
         let restored = self.restore_records(run, chunk.store, source, records);
         Ok(Box::pin(restored).await?)
@@ -582,14 +595,17 @@ fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
             }),
     );
 
-    let quotas = security.quotas.iter().flat_map(|(entity, quotas)| {
-        quotas.iter().map(|(key, value)| QuotaChange {
-            entity: entity.clone(),
-            key: *key,
-            value: Some(*value),
+    let quotas: Vec<_> = security
+        .quotas
+        .iter()
+        .flat_map(|(entity, quotas)| {
+            quotas.iter().map(|(key, value)| QuotaChange {
+                entity: entity.clone(),
+                key: *key,
+                value: Some(*value),
+            })
         })
-    });
-    let quotas: Vec<_> = quotas.collect();
+        .collect();
     commands.extend(
         quotas
             .chunks(ITEMS_PER_COMMAND)

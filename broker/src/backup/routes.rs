@@ -25,12 +25,15 @@ pub(super) fn check_routes(image: &Image, catalog: &Catalog) -> Result<(), Route
     for route in &catalog.mqtt_routes {
         check_route_fits(image, route, loses_topics, |_| true)?;
     }
-    let topics = catalog.topics.iter().map(|topic| SourceTopic {
-        name: &topic.name,
-        id: topic.id,
-        ends: topic.ends.iter().map(|&(end, _)| end).collect(),
-    });
-    let topics: Vec<_> = topics.collect();
+    let topics: Vec<_> = catalog
+        .topics
+        .iter()
+        .map(|topic| SourceTopic {
+            name: &topic.name,
+            id: topic.id,
+            ends: topic.ends.iter().map(|&(end, _)| end).collect(),
+        })
+        .collect();
     planner(catalog).check_order(image, &topics, false)
 }
 

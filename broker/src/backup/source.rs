@@ -118,7 +118,9 @@ impl<'a> Source<'a> {
                 let offset = header.base_offset;
                 if let Some(marker) = Marker::of(&header, &bytes) {
                     let is_held = marker.commit && offset < cut.committed;
-                    if let Some(first) = open.remove(&producer).filter(|_| is_held) {
+                    if let Some(first) = open.remove(&producer)
+                        && is_held
+                    {
                         source.held.insert((producer, first), offset);
                     }
                 } else if header.attributes.is_transactional() {

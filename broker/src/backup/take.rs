@@ -91,8 +91,9 @@ fn check_size(catalog: &Catalog, copied: &[Copied]) -> Result<(), BackupError> {
 fn missing_ranges(catalog: &Catalog, copied: &[Copied]) -> Result<Vec<MissingRange>, BackupError> {
     let mut missing = Vec::new();
     for partition in copied {
-        let (first, rest) =
-            (partition.corrupt).split_at(partition.corrupt.len().min(NAMED_RANGES_MAX));
+        let (first, rest) = partition
+            .corrupt
+            .split_at(partition.corrupt.len().min(NAMED_RANGES_MAX));
         let rest = rest
             .first()
             .zip(rest.last())

@@ -27,13 +27,15 @@ impl UserIds {
             let found = match chunk.store {
                 Store::Users => {
                     let found = Users::id_in_record(&key.0, &value.0);
-                    let name = Users::name_in_record(&key.0).filter(|_| found.is_none());
-                    self.without_id.extend(name.map(str::to_owned));
+                    if found.is_none()
+                        && let Some(name) = Users::name_in_record(&key.0)
+                    {
+                        self.without_id.insert(name.to_owned());
+                    }
                     found.map(|(name, id)| (name.to_owned(), id))
                 }
                 Store::Retained => {
-                    let user = mqtt::user_of_retained(&value.0);
-                    let user = user.filter(|user| user.id.is_some());
+                    let user = mqtt::user_of_retained(&value.0).filter(|user| user.id.is_some());
                     self.publishers
                         .extend(user.map(|user| user.principal.name().to_owned()));
                     None
@@ -53,9 +55,11 @@ impl UserIds {
     /// Returns the users whose retained messages may belong to a removed user of the same name. A
     /// user with a session is certain, because a session ends when the user is removed.
     pub fn uncertain(&self) -> Vec<String> {
-        let names = self.publishers.intersection(&self.without_id);
-        let names = names.filter(|name| !self.highest.contains_key(*name));
-        names.cloned().collect()
+        self.publishers
+            .intersection(&self.without_id)
+            .filter(|name| !self.highest.contains_key(*name))
+            .cloned()
+            .collect()
     }
 
     /// Marks the records of removed users in `chunk`. All chunks must have been added first.

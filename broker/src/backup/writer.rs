@@ -129,7 +129,11 @@ impl<'a> Writer<'a> {
 
         let token = Uuid::from_bytes(self.core.env.random_uuid());
         let command = Command::ClaimBackupStore {
-            held: held.filter(|_| standing == Standing::Writer),
+            held: if standing == Standing::Writer {
+                held
+            } else {
+                None
+            },
             next: token,
         };
         self.core.metadata.propose(command).await?;
@@ -161,7 +165,11 @@ impl<'a> Writer<'a> {
         let object: WriterObject = serde_json::from_slice(&bytes).unwrap_or_default();
 
         let standing_in = |image: &Image| {
-            if (image.backup_claims.iter()).any(|tokens| tokens.contains(&object.token)) {
+            if image
+                .backup_claims
+                .iter()
+                .any(|tokens| tokens.contains(&object.token))
+            {
                 Standing::Writer
             } else if object.processes.contains(&self.process(image)) {
                 Standing::Usurped

@@ -19,8 +19,10 @@ impl Operator {
     /// The broker that schedules backups does not respond.
     pub async fn backups(&self) -> Result<Backups, Error> {
         let image = self.core().image();
-        let node = scheduler(&image).filter(|_| image.feature_level >= FeatureLevel::V4);
-        let node = node.unwrap_or_else(|| self.core().node_id());
+        let node = match scheduler(&image) {
+            Some(node) if image.feature_level >= FeatureLevel::V4 => node,
+            _ => self.core().node_id(),
+        };
         let Answer::Backups(backups) = fanout::ask(&self.0, node, Request::Backups).await? else {
             return Err(unexpected());
         };
@@ -48,8 +50,9 @@ impl Operator {
         let image = self.core().image();
         let is_running = own.as_ref().is_some_and(|job| job.status.step.is_some());
         let asks = !is_running && image.feature_level >= FeatureLevel::V4;
-        let Some(node) = scheduler(&image).filter(|_| asks) else {
-            return Ok(own.map(|job| job.status));
+        let node = match scheduler(&image) {
+            Some(node) if asks => node,
+            _ => return Ok(own.map(|job| job.status)),
         };
 
         let Answer::BackupJob(other) = fanout::ask(&self.0, node, Request::BackupJob).await? else {

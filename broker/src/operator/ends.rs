@@ -100,8 +100,8 @@ impl Operator {
             // The log start may lie in a gap before the chain.
             let start = record
                 .tiered_range()
-                .map_or_else(|| record.local_start(), |range| range.start);
-            let start = start.max(ends.log_start);
+                .map_or_else(|| record.local_start(), |range| range.start)
+                .max(ends.log_start);
             // The estimate is exact when counted from the base of a segment.
             let active = record.active().map(|open| open.base);
             let active_bytes = active.map_or(0, |base| led.estimate_bytes(base, ends.log_end));

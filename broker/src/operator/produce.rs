@@ -80,11 +80,15 @@ fn encode(record: NewRecord) -> Option<(EncodedRecord, Option<Vec<u8>>)> {
         |field: Option<Binary>| field.map_or(Some(None), |binary| binary.into_bytes().map(Some));
     let key = bytes(record.key)?;
     let value = bytes(record.value)?;
-    let headers = record.headers.into_iter();
-    let headers = headers.map(|(name, value)| Some((name, bytes(value)?)));
-    let headers = headers.collect::<Option<Vec<_>>>()?;
-    let headers = headers.iter();
-    let headers = headers.map(|(name, value)| (name.as_bytes(), value.as_deref()));
+    let decoded_headers = record
+        .headers
+        .into_iter()
+        .map(|(name, value)| Some((name, bytes(value)?)))
+        .collect::<Option<Vec<_>>>()?;
+
+    let headers = decoded_headers
+        .iter()
+        .map(|(name, value)| (name.as_bytes(), value.as_deref()));
     let encoded = EncodedRecord::new(key.as_deref(), value.as_deref(), headers);
     Some((encoded, key))
 }
@@ -108,9 +112,10 @@ fn batches(
     }
 
     let finished = open.into_iter().map(|(builder, places)| {
-        let bytes = builder.finish();
-        let bytes = bytes.map_err(|error| Error::Invalid(error.to_string()))?;
-        let bytes = bytes.freeze();
+        let bytes = builder
+            .finish()
+            .map_err(|error| Error::Invalid(error.to_string()))?
+            .freeze();
         Ok(Batch { bytes, places })
     });
     finished.collect()
@@ -297,8 +302,10 @@ impl Operator {
         batch: Binary,
     ) -> Result<Appended, Error> {
         let batch = Bytes::from(batch.into_bytes().ok_or_else(unexpected)?);
-        let topic = rights.topic(op::Write, TopicRef::Id(id.topic));
-        let topic = topic.map_err(|code| Error::Denied(code.text().to_owned()))?;
+        let topic = rights
+            .topic(op::Write, TopicRef::Id(id.topic))
+            .map_err(|code| Error::Denied(code.text().to_owned()))?;
+
         let enqueued = self.core().produce(None, topic, id.index, batch, Acks::All);
         let ticket = match enqueued.await {
             Ok(ticket) => ticket,

@@ -96,8 +96,11 @@ impl Operator {
         let image = self.core().image();
         let config = &self.core().config;
         let (nodes, silent_nodes) = Box::pin(self.node_defaults(&image)).await;
-        let topics = image.topics_by_id.values().filter(|topic| !topic.internal);
-        let topics = topics.map(|topic| (topic.name.clone(), self.stored_topic(&image, topic)));
+        let topics = image
+            .topics_by_id
+            .values()
+            .filter(|topic| !topic.internal)
+            .map(|topic| (topic.name.clone(), self.stored_topic(&image, topic)));
         let links = image.links.iter().map(|(name, link)| {
             let options = link.spec.clone();
             let paused = link.paused;
@@ -141,8 +144,10 @@ impl Operator {
             .brokers
             .values()
             .filter(|node| node.roles.serves_clients() && !node.lost);
-        let brokers = image.brokers.values();
-        let others = brokers.filter(|node| node.stays() && node.id != self.core().node_id());
+        let others = image
+            .brokers
+            .values()
+            .filter(|node| node.stays() && node.id != self.core().node_id());
         let mut silent = Vec::from_iter(others.map(|node| node.id.0));
         silent.retain(|id| !matches!(answers.get(id), Some(Answer::TopicDefaults(_))));
 
@@ -235,7 +240,9 @@ impl Operator {
         let new = topics::NewTopic {
             name: topic.name.clone(),
             partitions: topic.partitions.unwrap_or(1),
-            replicas: (topic.replication_factor).map_or(Replicas::Default, Replicas::Count),
+            replicas: topic
+                .replication_factor
+                .map_or(Replicas::Default, Replicas::Count),
             origin,
             configs,
         };

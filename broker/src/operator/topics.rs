@@ -74,9 +74,11 @@ pub(super) fn config(entry: ConfigEntry) -> Config {
         ConfigSource::Default => "default",
     };
 
-    let value = entry.value.filter(|_| !entry.sensitive);
+    let value = if entry.sensitive { None } else { entry.value };
     Config {
-        display: (value.as_deref()).and_then(|value| readable_value(&entry.name, value)),
+        display: value
+            .as_deref()
+            .and_then(|value| readable_value(&entry.name, value)),
         read_only: entry.read_only,
         name: entry.name,
         value,
@@ -164,11 +166,12 @@ fn segment(image: &Image, record: &PartitionRecord, segment: &SegmentRecord) -> 
 fn history(record: &PartitionRecord) -> Option<Segment> {
     let tier = record.tier.as_ref()?;
     let end = record.local_start();
-    let also_local = record
+    let also_local: u64 = record
         .segments
         .iter()
-        .filter(|segment| record.is_tiered(segment));
-    let also_local: u64 = also_local.map(|segment| segment.bytes).sum();
+        .filter(|segment| record.is_tiered(segment))
+        .map(|segment| segment.bytes)
+        .sum();
     (record.log_start < end && record.tiered_range().is_some()).then(|| Segment {
         state: SegmentState::Tiered,
         base_offset: record.log_start.0,
@@ -247,8 +250,8 @@ impl Operator {
             let permit = self
                 .core()
                 .rights(caller)
-                .configs(op::DescribeConfigs, &resource);
-            let permit = permit.map_err(TopicError::from)?;
+                .configs(op::DescribeConfigs, &resource)
+                .map_err(TopicError::from)?;
             let mut entries = self.core().describe_configs(permit, None)?;
             entries.sort_unstable_by(|one, other| one.name.cmp(&other.name));
             count_choices_as_own(&mut entries, topic);
@@ -292,10 +295,16 @@ impl Operator {
         let topic = self.find_topic(caller, Operation::Describe, name).await?;
         let ids = partitions_of(&topic, Some(partition))?;
         let image = self.core().image();
-        let record = ids.first().and_then(|id| image.partition(*id));
-        let record = record.ok_or_else(|| Error::NotFound("the topic was deleted".to_owned()))?;
-        let chain = record.segments.iter().rev();
-        let chain = chain.filter_map(|one| segment(&image, record, one));
+        let record = ids
+            .first()
+            .and_then(|id| image.partition(*id))
+            .ok_or_else(|| Error::NotFound("the topic was deleted".to_owned()))?;
+
+        let chain = record
+            .segments
+            .iter()
+            .rev()
+            .filter_map(|one| segment(&image, record, one));
         // The epoch breaks ties, because an empty segment has the same base offset as the next.
         let newest_first = |segment: &Segment| (-segment.base_offset, -segment.epoch.unwrap_or(-1));
         paging.page(chain.chain(history(record)), newest_first)
@@ -327,8 +336,12 @@ impl Operator {
         let id = results.pop().ok_or_else(unexpected)??.id;
         self.audit(caller, "create-topic", Resource::Topic(&new.name));
 
-        let topic = self.core().image().topic_by_id(id).cloned();
-        let topic = topic.ok_or_else(|| Error::NotFound("the topic was deleted".to_owned()))?;
+        let topic = self
+            .core()
+            .image()
+            .topic_by_id(id)
+            .cloned()
+            .ok_or_else(|| Error::NotFound("the topic was deleted".to_owned()))?;
         self.details(caller, &topic).await
     }
 

@@ -96,13 +96,14 @@ impl Operator {
         if image.feature_level >= FeatureLevel::V4 {
             let ids: Vec<_> = page.items.iter().filter_map(id_of).collect();
             let answers = fanout::ask_all(&self.0, Request::RatesOfTopics(ids.clone())).await;
-            let is_whole = answers.unreachable.is_empty();
-            for (_, answer) in answers.answered.into_iter().filter(|_| is_whole) {
-                let Answer::RatesOfTopics(all) = answer else {
-                    continue;
-                };
-                for (id, rates) in ids.iter().zip(all) {
-                    add(sums.entry(*id).or_default(), rates);
+            if answers.unreachable.is_empty() {
+                for (_, answer) in answers.answered {
+                    let Answer::RatesOfTopics(all) = answer else {
+                        continue;
+                    };
+                    for (id, rates) in ids.iter().zip(all) {
+                        add(sums.entry(*id).or_default(), rates);
+                    }
                 }
             }
         }

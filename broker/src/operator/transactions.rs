@@ -60,8 +60,13 @@ impl Operator {
             states: OPEN_STATES.map(str::to_owned).into(),
             ..TransactionFilter::default()
         };
-        let listed = self.0.broker.transactions().list(&filter);
-        let listed = listed.map_err(|code| Error::Unavailable(code.text().to_owned()))?;
+        let listed = self
+            .0
+            .broker
+            .transactions()
+            .list(&filter)
+            .map_err(|code| Error::Unavailable(code.text().to_owned()))?;
+
         let open = listed.iter().map(|transaction| OpenTransaction {
             id: transaction.id.to_string(),
             node: self.core().node_id().0,

@@ -81,7 +81,11 @@ fn inherited(entry: &ConfigEntry, layer: ConfigSource) -> (Option<String>, Confi
 fn longer_choice(entry: &ConfigEntry) -> Option<(&str, &str)> {
     let mut below = entry.synonyms.iter();
     let (name, choice, _) = below.find(|(_, _, source)| *source != ConfigSource::DynamicTopic)?;
-    let (_, default, _) = below.next().filter(|_| *name == entry.name)?;
+    if *name != entry.name {
+        return None;
+    }
+
+    let (_, default, _) = below.next()?;
     let (choice, default) = choice.as_deref().zip(default.as_deref())?;
     let is_retention = ConfigLayers::RETENTIONS.contains(&name.as_str());
     (is_retention && keeps_more(choice, default)).then_some((choice, default))
@@ -332,16 +336,21 @@ impl Operator {
         // changed.
         self.core().newest_image().await?;
         let before = self.config_entries(&resource)?;
-        let warnings = before.iter().filter_map(|entry| {
-            let new = values.get(&entry.name)?.clone();
-            let new = new.or_else(|| value_once_unset(entry, layer));
-            loss(
-                &entry.name,
-                entry.value.as_deref()?,
-                &new.unwrap_or_default(),
-            )
-        });
-        let warnings = warnings.collect();
+        let warnings = before
+            .iter()
+            .filter_map(|entry| {
+                let new = values
+                    .get(&entry.name)?
+                    .clone()
+                    .or_else(|| value_once_unset(entry, layer));
+                loss(
+                    &entry.name,
+                    entry.value.as_deref()?,
+                    &new.unwrap_or_default(),
+                )
+            })
+            .collect();
+
         let is_unset_retention = |entry: &&ConfigEntry| {
             matches!(resource, ConfigResource::Topic(_))
                 && entry.name.contains("retention.")
@@ -350,13 +359,16 @@ impl Operator {
         let unset = before.iter().filter(is_unset_retention);
         let notes = unset.filter_map(unset_note).collect();
 
-        let ops = values.iter().map(|(name, value)| match value {
-            Some(_) => (name.clone(), AlterOp::Set, value.clone()),
-            None => (name.clone(), AlterOp::Delete, None),
-        });
-        let ops = ops.collect();
-        let permit = UNCHECKED.configs(op::AlterConfigs, &resource);
-        let permit = permit.map_err(TopicError::from)?;
+        let ops = values
+            .iter()
+            .map(|(name, value)| match value {
+                Some(_) => (name.clone(), AlterOp::Set, value.clone()),
+                None => (name.clone(), AlterOp::Delete, None),
+            })
+            .collect();
+        let permit = UNCHECKED
+            .configs(op::AlterConfigs, &resource)
+            .map_err(TopicError::from)?;
         self.core().alter_configs(permit, ops, dry_run).await?;
 
         let mut after = self.config_entries(&resource)?;

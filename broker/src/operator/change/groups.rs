@@ -85,7 +85,11 @@ impl Operator {
                 return Err(rejection(ErrorCode::NonEmptyGroup));
             }
         }
-        if (snapshot.members.iter()).any(|member| member.assignment.contains_key(&topic)) {
+        if snapshot
+            .members
+            .iter()
+            .any(|member| member.assignment.contains_key(&topic))
+        {
             return Err(rejection(ErrorCode::GroupSubscribedToTopic));
         }
 
@@ -110,8 +114,12 @@ impl Operator {
     }
 
     async fn delegate_to_coordinator(&self, id: &str, task: Task) -> Result<(), Error> {
-        let coordinator = self.0.broker.groups().coordinator_of(id);
-        let coordinator = coordinator.map_err(error_of)?;
+        let coordinator = self
+            .0
+            .broker
+            .groups()
+            .coordinator_of(id)
+            .map_err(error_of)?;
         self.delegate(coordinator, task).await.map(drop)
     }
 
@@ -140,8 +148,10 @@ impl Operator {
 
         let partitions = partitions.into_iter().map(PartitionIndex).collect();
         let topics = vec![DeleteOffsetsTopic { name, partitions }];
-        let answers = groups.delete_offsets(caller, id, topics).await;
-        let answers = answers.map_err(rejection)?;
+        let answers = groups
+            .delete_offsets(caller, id, topics)
+            .await
+            .map_err(rejection)?;
         let mut codes = answers.iter().flat_map(|topic| &topic.partitions);
         let failed = codes.find(|(_, code)| *code != ErrorCode::None);
         failed.map_or(Ok(()), |(_, code)| Err(rejection(*code)))

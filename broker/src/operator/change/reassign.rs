@@ -104,14 +104,17 @@ fn check(
 }
 
 fn plan(image: &Image, topic: &Topic, reassign: &Reassign) -> Result<Vec<Move>, Error> {
-    let staying = image.brokers.values().filter(|broker| broker.stays());
-    let candidates = staying.map(|broker| Candidate {
-        id: broker.id,
-        rack: image.rack(broker.id),
-        is_available: broker.is_available(),
-        load: 0,
-    });
-    let mut candidates: Vec<_> = candidates.collect();
+    let mut candidates: Vec<_> = image
+        .brokers
+        .values()
+        .filter(|broker| broker.stays())
+        .map(|broker| Candidate {
+            id: broker.id,
+            rack: image.rack(broker.id),
+            is_available: broker.is_available(),
+            load: 0,
+        })
+        .collect();
     let min_insync = usize::try_from(topic.min_insync(&image.broker_configs)).unwrap_or(1);
     check(&reassign.to, &candidates, min_insync)
         .map_err(|error| Error::Invalid(error.to_string()))?;
@@ -209,15 +212,18 @@ impl Operator {
         paging: &Paging,
     ) -> Result<Page<Move>, Error> {
         let topic = self.find_topic(caller, Operation::Describe, name).await?;
-        let records = topic.partitions.iter().zip(0..);
-        let moves = records.filter_map(|(record, partition)| {
-            Some(Move {
-                partition,
-                previous: numbers(record.reassigned_from()?),
-                replicas: numbers(record.assigned()),
+        let moves: Vec<Move> = topic
+            .partitions
+            .iter()
+            .zip(0..)
+            .filter_map(|(record, partition)| {
+                Some(Move {
+                    partition,
+                    previous: numbers(record.reassigned_from()?),
+                    replicas: numbers(record.assigned()),
+                })
             })
-        });
-        let moves: Vec<Move> = moves.collect();
+            .collect();
         paging.page(moves, |one| one.partition)
     }
 }

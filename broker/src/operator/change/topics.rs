@@ -111,8 +111,8 @@ impl Operator {
             let bounds = *ends.get(&id).ok_or_else(unavailable)?;
             let leader = image
                 .partition(id)
-                .and_then(|record| leader_of(&image, record));
-            let leader = leader.ok_or_else(unavailable)?;
+                .and_then(|record| leader_of(&image, record))
+                .ok_or_else(unavailable)?;
             self.check_understands(leader)?;
 
             // A read clamps an offset to the nearest valid one, but here a mistyped offset would
@@ -135,8 +135,10 @@ impl Operator {
                 )));
             }
 
-            let before = self.locate(id, bounds, delete.before, bounds.end).await;
-            let mut before = before.ok_or_else(unavailable)?;
+            let mut before = self
+                .locate(id, bounds, delete.before, bounds.end)
+                .await
+                .ok_or_else(unavailable)?;
             if let Some(limits) = &delete.at_most {
                 let limit = Offset(limits.get(&index).copied().unwrap_or(0));
                 before = before.min(limit.max(bounds.start));

@@ -136,8 +136,13 @@ impl Operator {
             listed.sort_unstable_by(|one, other| one.group.cmp(&other.group));
             Ok(listed)
         };
-        let listed = self.core().env.blocking("list groups", list).await;
-        let listed = listed.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable));
+        let listed = self
+            .core()
+            .env
+            .blocking("list groups", list)
+            .await
+            .unwrap_or(Err(ErrorCode::CoordinatorNotAvailable));
+
         let mut collector = Collector::new(range.limit);
         for one in listed.map_err(error_of)? {
             let snapshot = match self.snapshot(caller, &one.group).await {

@@ -159,15 +159,17 @@ impl Operator {
         let page = paging.page(rows, |(key, _)| key.clone())?;
 
         let image = self.core().image();
-        let keys = page.items.iter().map(|(key, _)| key);
-        let ids = keys.filter_map(|(topic, partition)| id_of(&image, topic, *partition));
-        let ids = ids.collect();
-        let ends = self.ends(ids).await;
-        let commits = page
+        let ids = page
             .items
             .iter()
-            .filter_map(|(_, (commit, _))| commit.as_ref());
-        let commits: Vec<_> = commits.collect();
+            .filter_map(|((topic, partition), _)| id_of(&image, topic, *partition))
+            .collect();
+        let ends = self.ends(ids).await;
+        let commits: Vec<_> = page
+            .items
+            .iter()
+            .filter_map(|(_, (commit, _))| commit.as_ref())
+            .collect();
         let times = self.lag_times(&commits, &ends).await;
 
         Ok(
@@ -217,8 +219,11 @@ impl Operator {
             let unavailable =
                 || Error::Unavailable(format!("partition {topic}-{partition} {text}"));
             let bounds = *ends.get(&id).ok_or_else(unavailable)?;
-            let offset = self.locate(id, bounds, reset.to, bounds.end).await;
-            let offset = offset.ok_or_else(unavailable)?.0;
+            let offset = self
+                .locate(id, bounds, reset.to, bounds.end)
+                .await
+                .ok_or_else(unavailable)?
+                .0;
             offsets.push(MovedOffset {
                 topic,
                 partition,
@@ -268,7 +273,9 @@ impl Operator {
         for commit in commits {
             let id = id_of(&image, &commit.topic, commit.partition);
             let key = (commit.topic, commit.partition);
-            if let Some(id) = id.filter(|_| reset.topic.is_none() || targets.contains_key(&key)) {
+            if let Some(id) = id
+                && (reset.topic.is_none() || targets.contains_key(&key))
+            {
                 self.authorize(caller, Operation::Read, Resource::Topic(&key.0))?;
                 targets.insert(key, (id, Some(commit.offset)));
             }
@@ -342,7 +349,7 @@ impl Operator {
                 .reduce(LagTime::longest);
             let baseline = snapshot.baseline.into_values().reduce(LagTime::longest);
             Group {
-                lag: total.filter(|_| !commits.is_empty()),
+                lag: if commits.is_empty() { None } else { total },
                 lag_time: longest.map(|lag| lag.with_trend(baseline)),
                 last_commit_ms: snapshot.last_commits_ms.into_values().max(),
                 ..snapshot.group

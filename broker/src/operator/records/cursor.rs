@@ -66,13 +66,20 @@ impl Cursor {
 
     pub(super) fn decode(text: &str) -> Result<Self, Error> {
         let Encoded(direction, origin, rotation, topics, times) = decode_cursor(text)?;
-        let positions = topics.into_iter().flat_map(|(topic, positions)| {
-            let positions = positions.into_iter();
-            positions.map(move |(index, position)| (PartitionId { topic, index }, position))
-        });
-        let positions: BTreeMap<_, _> = positions.collect();
-        let times = positions.keys().zip(times);
-        let times_ms = times.filter_map(|(id, time)| Some((*id, time?))).collect();
+        let positions: BTreeMap<_, _> = topics
+            .into_iter()
+            .flat_map(|(topic, positions)| {
+                positions
+                    .into_iter()
+                    .map(move |(index, position)| (PartitionId { topic, index }, position))
+            })
+            .collect();
+        let times_ms = positions
+            .keys()
+            .zip(times)
+            .filter_map(|(id, time)| Some((*id, time?)))
+            .collect();
+
         Ok(Self {
             direction,
             origin,
@@ -120,8 +127,11 @@ impl Cursor {
         let position = |id: &PartitionId| {
             // A new partition starts at offset 0, so a forward read gets all records and a backward
             // read none.
-            let known = self.positions.get(id).copied();
-            let known = known.unwrap_or(Some(Offset::ZERO));
+            let known = self
+                .positions
+                .get(id)
+                .copied()
+                .unwrap_or(Some(Offset::ZERO));
             let Some(bounds) = ends.get(id) else {
                 return known;
             };

@@ -90,15 +90,17 @@ impl Operator {
         let permit = self.0.turns.take_for_message().await;
         let encode = move || {
             let _permit = permit;
-            let value = serde_json::from_str(&json);
-            let value = value.map_err(|error| format!("the payload is not JSON: {error}"))?;
+            let value = serde_json::from_str(&json)
+                .map_err(|error| format!("the payload is not JSON: {error}"))?;
             schema
                 .encode(&value)
                 .map_err(|error| format!("the JSON does not fit the schema: {error}"))
         };
-        let encoded = self.core().env.blocking("encode a payload", encode).await;
-        let encoded =
-            encoded.ok_or_else(|| Error::Unavailable("the node is stopping".to_owned()))?;
-        encoded.map_err(Error::Invalid)
+        self.core()
+            .env
+            .blocking("encode a payload", encode)
+            .await
+            .ok_or_else(|| Error::Unavailable("the node is stopping".to_owned()))?
+            .map_err(Error::Invalid)
     }
 }

@@ -91,7 +91,8 @@ fn merge(scans: &mut [Scan], direction: Direction, limit: usize, floor_ms: i64) 
     let key = |scan: &Scan| {
         let time_ms = match scan.found.front() {
             Some(next) => next.record.timestamp_ms,
-            None => scan.reached_ms.filter(|_| !scan.is_finished())?,
+            None if scan.is_finished() => return None,
+            None => scan.reached_ms?,
         };
         let time = match direction {
             Direction::Forward => time_ms,
@@ -99,9 +100,12 @@ fn merge(scans: &mut [Scan], direction: Direction, limit: usize, floor_ms: i64) 
         };
         Some((time, scan.found.is_empty()))
     };
-    let heads = scans.iter().enumerate();
-    let heads = heads.filter_map(|(place, scan)| Some(Reverse((key(scan)?, place))));
-    let mut heads: BinaryHeap<_> = heads.collect();
+    let mut heads: BinaryHeap<_> = scans
+        .iter()
+        .enumerate()
+        .filter_map(|(place, scan)| Some(Reverse((key(scan)?, place))))
+        .collect();
+
     let mut records = Vec::new();
     let mut bytes = 0;
     while records.len() < limit
@@ -305,15 +309,18 @@ impl Operator {
             let position = next.map_or(scan.position, |next| cursor.direction.at(next));
             cursor.advance(scan.viewer.id, position);
             let next_ms = scan.found.front().map(|sized| sized.record.timestamp_ms);
-            if let Some(time_ms) = next_ms.or(scan.reached_ms).filter(|_| floor_ms.is_some()) {
+            if floor_ms.is_some()
+                && let Some(time_ms) = next_ms.or(scan.reached_ms)
+            {
                 cursor.times_ms.insert(scan.viewer.id, time_ms);
             }
 
             // The differences of all pages add up, unlike the counts of parts of a thinned range.
             let end = ends
                 .get(&scan.viewer.id)
-                .map_or(position, |bounds| bounds.end);
-            let end = end.max(position).max(scan.began);
+                .map_or(position, |bounds| bounds.end)
+                .max(position)
+                .max(scan.began);
             let from = |start| count(scan.viewer.id, start..end);
             passed = passed.saturating_add(from(position).abs_diff(from(scan.began)));
         }
@@ -379,8 +386,9 @@ impl Operator {
             let versions = probe.uses_schemas().then(|| self.schema_versions(topic.id));
             let encoding = probe.encoding.unwrap_or(Encoding::Auto);
             let mut decoder = Decoder::new(encoding, versions.unwrap_or_default());
-            let schema = self.core().compiled_schema(topic.id);
-            if let Some(schema) = schema.filter(|_| probe.uses_schemas()) {
+            if let Some(schema) = self.core().compiled_schema(topic.id)
+                && probe.uses_schemas()
+            {
                 decoder.former_ids = schema.former_ids();
             }
 
@@ -410,13 +418,15 @@ impl Operator {
         limit: usize,
         failures: &mut Failures,
     ) -> Vec<Scan> {
-        let due = viewers.iter().filter_map(|viewer| {
-            let bounds = ends.get(&viewer.id)?;
-            cursor
-                .has_more(viewer.id, bounds)
-                .then_some((viewer, *bounds))
-        });
-        let mut due: Vec<_> = due.collect();
+        let mut due: Vec<_> = viewers
+            .iter()
+            .filter_map(|viewer| {
+                let bounds = ends.get(&viewer.id)?;
+                cursor
+                    .has_more(viewer.id, bounds)
+                    .then_some((viewer, *bounds))
+            })
+            .collect();
         let first = cursor.rotation % due.len().max(1);
         due.rotate_left(first);
         due.sort_by_key(|(viewer, _)| Reverse(cursor.newest_ms(viewer.id)));

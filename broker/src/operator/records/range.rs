@@ -26,8 +26,9 @@ impl RangeEnd {
             Origin::TimeMs(time_ms) => time_ms,
             _ => i64::MIN,
         };
-        let timed = text.split_once(TIME_MARK);
-        let timed = timed.and_then(|(cursor, time)| Some((cursor, time.parse::<i64>().ok()?)));
+        let timed = text
+            .split_once(TIME_MARK)
+            .and_then(|(cursor, time)| Some((cursor, time.parse::<i64>().ok()?)));
         Ok(Self {
             cursor: Cursor::decode(timed.map_or(text, |(cursor, _)| cursor))?,
             times_ms: timed.map(|(_, to_ms)| from_ms..to_ms),

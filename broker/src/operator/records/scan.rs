@@ -107,8 +107,10 @@ pub(super) struct Scan {
 /// the leader that reported `end`.
 async fn open(core: &Arc<Core>, scan: &Scan, end: Offset) -> Result<Reader, ScanError> {
     loop {
-        let reader = core.reader_when_open(scan.viewer.id).await;
-        let reader = reader.map_err(ScanError::Open)?;
+        let reader = core
+            .reader_when_open(scan.viewer.id)
+            .await
+            .map_err(ScanError::Open)?;
         let notify = Arc::new(Notify::new());
         let _subscription = reader.subscribe(&notify);
         loop {
@@ -358,8 +360,12 @@ impl Scan {
         window: &Range<Offset>,
         core: &Core,
     ) -> Result<(), ScanError> {
-        let runs = chunk.batches.iter().cloned();
-        let mut batches = runs.flat_map(Batches::new).collect::<Result<Vec<_>, _>>()?;
+        let mut batches = chunk
+            .batches
+            .iter()
+            .cloned()
+            .flat_map(Batches::new)
+            .collect::<Result<Vec<_>, _>>()?;
         batches.retain(|(header, _)| {
             header.base_offset < window.end && header.next_offset() > window.start
         });

@@ -60,7 +60,10 @@ impl Tally {
         if grouping.is_merged {
             name.clear();
         } else if !viewer.mqtt_name(record, is_mqtt, name) {
-            let key = record.key.filter(|_| viewer.has_kafka).unwrap_or_default();
+            let key = match record.key {
+                Some(key) if viewer.has_kafka => key,
+                _ => &[],
+            };
             name.clear();
             name.push_str(&String::from_utf8_lossy(
                 &key[..key.len().min(KEPT_BYTES_MAX)],
@@ -135,7 +138,10 @@ impl Group {
                 min,
                 max,
                 mean: mean.clamp(min, max),
-                last: old.filter(|_| !is_last).map_or(number, |old| old.last),
+                last: match old {
+                    Some(old) if !is_last => old.last,
+                    _ => number,
+                },
             });
         } else if is_last {
             let value = record.value.unwrap_or_default();

@@ -205,8 +205,11 @@ impl Viewer {
         let value = Stored::of(record, is_mqtt).map(|stored| cut(self.shown_value(stored)));
         let kafka = self.has_kafka.then(|| {
             let key = record.key.map(&mut cut);
-            let headers = record.headers.iter().take(HEADERS_MAX);
-            let headers = headers.map(|(name, value)| (cut(name), value.map(&mut cut)));
+            let headers = record
+                .headers
+                .iter()
+                .take(HEADERS_MAX)
+                .map(|(name, value)| (cut(name), value.map(&mut cut)));
             KafkaView {
                 key,
                 headers: headers.collect(),

@@ -29,7 +29,10 @@ fn bytes(excerpt: &Excerpt) -> Vec<u8> {
 /// Returns the value of a header as text, if the header has the name `wanted`.
 fn value_if(header: &(Excerpt, Option<Excerpt>), wanted: &[u8]) -> Option<String> {
     let (name, value) = header;
-    let value = value.as_ref().filter(|_| bytes(name) == wanted)?;
+    let value = value.as_ref()?;
+    if bytes(name) != wanted {
+        return None;
+    }
     String::from_utf8(bytes(value)).ok()
 }
 
@@ -67,7 +70,9 @@ impl Trial {
 
         let Err(error) = schema.fit(payload) else {
             if !payload.is_empty()
-                && (versions.iter()).all(|(_, version)| version.knows_no_field_of(payload))
+                && versions
+                    .iter()
+                    .all(|(_, version)| version.knows_no_field_of(payload))
             {
                 self.without_known_field += 1;
             }
@@ -79,7 +84,7 @@ impl Trial {
         if is_publish {
             self.invalid_publishes += 1;
             let topic = mqtt_topic.as_deref().unwrap_or(&record.topic);
-            (self.newest_invalid_publish)
+            self.newest_invalid_publish
                 .get_or_insert_with(|| format!("one on {topic} ({error})"));
         }
 
@@ -91,7 +96,7 @@ impl Trial {
                 partition: record.partition,
                 offset: record.offset,
                 mqtt_topic,
-                client_id: client_id.filter(|_| is_publish),
+                client_id: if is_publish { client_id } else { None },
                 error,
             });
         }

@@ -52,9 +52,10 @@ fn changes(present: Option<&TopicSchema>, new: &TopicSchema) -> Vec<String> {
     let Some(present) = present else {
         return new.map(|(name, value)| format!("{name}={value}")).collect();
     };
-    let changed = new.zip(properties(present)).filter(|(new, old)| new != old);
-    let described = changed.map(|((name, new), (_, old))| format!("{name}={new} (was {old})"));
-    described.collect()
+    new.zip(properties(present))
+        .filter(|(new, old)| new != old)
+        .map(|((name, new), (_, old))| format!("{name}={new} (was {old})"))
+        .collect()
 }
 
 impl Operator {
@@ -115,9 +116,12 @@ impl Operator {
         }
 
         let unknown = || Error::Invalid("the format must be protobuf, avro or json".to_owned());
-        let format = asked.format.as_deref();
-        let format = format.map(|name| Format::from_name(name).ok_or_else(unknown));
-        let format = format.transpose()?;
+        let format = asked
+            .format
+            .as_deref()
+            .map(|name| Format::from_name(name).ok_or_else(unknown))
+            .transpose()?;
+
         let mut plan: Option<Plan> = None;
         for source in &asked.versions {
             let new = self.new_version(source.clone(), None, format).await?;

@@ -219,10 +219,16 @@ impl Operator {
 
         let compiled = Arc::new(CompiledSchema::new(schema.clone()));
         let compiling = compiled.clone();
-        let versions = self.off_workers(move || compiling.versions()).await?;
-        let versions = versions.map_err(Error::Invalid)?;
-        let framed = versions.first().filter(|_| schema.frame);
-        warnings.extend(framed.and_then(|(_, newest)| register::warn_of_indexes(newest)));
+        let versions = self
+            .off_workers(move || compiling.versions())
+            .await?
+            .map_err(Error::Invalid)?;
+        if schema.frame
+            && let Some((_, newest)) = versions.first()
+        {
+            warnings.extend(register::warn_of_indexes(newest));
+        }
+
         let holds_back_more = holds_back(&schema)
             && present.is_none_or(|old| {
                 changes_versions || !holds_back(old) || (schema.frame && !old.frame)

@@ -19,7 +19,11 @@ pub(super) fn registry_error(error: &RegistryError) -> Error {
 
 /// Warns if the prefix cannot name the schema's message in a way that all clients understand.
 pub(super) fn warn_of_indexes(schema: &Schema) -> Option<String> {
-    let message = schema.message().filter(|_| schema.is_behind_map())?;
+    if !schema.is_behind_map() {
+        return None;
+    }
+
+    let message = schema.message()?;
     Some(format!(
         "{message} is nested behind a map, where Confluent's Java and Python clients number messages \
          differently, so consumers may read another message: declare the map after the message"

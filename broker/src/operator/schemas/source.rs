@@ -39,8 +39,11 @@ impl Operator {
 
         let (id, mut source) = match (&asked.subject, asked.files.is_empty()) {
             (Some(subject), true) => {
-                let found = self.registry()?.subject(subject, asked.version).await;
-                let found = found.map_err(|error| registry_error(&error))?;
+                let found = self
+                    .registry()?
+                    .subject(subject, asked.version)
+                    .await
+                    .map_err(|error| registry_error(&error))?;
                 (Some(found.id), found.source)
             }
             (None, false) if asked.version.is_none() => {
@@ -72,17 +75,18 @@ impl Operator {
         let compiled = self.off_workers(compile).await?;
         let (schema, files) = compiled.map_err(|error| Error::Invalid(error.to_string()))?;
 
-        let files = files.into_iter();
         let version = SchemaVersion {
             version: 0,
             id,
             former_ids: Vec::new(),
             subject: asked.subject,
-            message: schema
-                .message()
-                .map(str::to_owned)
-                .filter(|_| format == SchemaFormat::Protobuf),
+            message: if format == SchemaFormat::Protobuf {
+                schema.message().map(str::to_owned)
+            } else {
+                None
+            },
             files: files
+                .into_iter()
                 .map(|SourceFile { name, text }| SchemaFile { name, text })
                 .collect(),
         };

@@ -26,7 +26,9 @@ impl Operator {
         let compare = move || {
             let versions = compiled.versions().ok()?;
             let ((_, newest), older) = versions.split_first()?;
-            let laxer = (numbers[1..].iter().zip(older))
+            let laxer = numbers[1..]
+                .iter()
+                .zip(older)
                 .filter(|(_, (_, older))| newest.may_be_stricter_than(older))
                 .map(|(number, _)| number.to_string())
                 .reduce(|list, number| format!("{list} or {number}"))?;

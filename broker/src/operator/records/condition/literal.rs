@@ -49,10 +49,14 @@ fn continues_operator(operand: &str) -> bool {
 /// Whether `text` uses `and`, `or`, `&&` or `||` as logic: before a comparison, at its end, or to
 /// list values as in `open or closed`.
 fn has_junction(text: &str) -> bool {
-    let spaced = text.replace("&&", " and ").replace("||", " or ");
-    let spaced = spaced.replace(" & ", " and ");
-    let words = spaced.split(|next: char| next.is_whitespace() || next == ')');
-    let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+    let spaced = text
+        .replace("&&", " and ")
+        .replace("||", " or ")
+        .replace(" & ", " and ");
+    let words: Vec<&str> = spaced
+        .split(|next: char| next.is_whitespace() || next == ')')
+        .filter(|word| !word.is_empty())
+        .collect();
     let Some(at) = words
         .iter()
         .skip(1)

@@ -211,9 +211,9 @@ impl Condition {
     ) -> Option<Ordering> {
         let orders = comparison.operator.orders();
         // The strings "007" and "7" are different ids, so equality does not read them as numbers.
-        let number = payload::number(found).filter(|_| orders || found.is_number());
-        let Some(number) = number else {
-            return Some(str::cmp(&payload::text(found), text));
+        let number = match payload::number(found) {
+            Some(number) if orders || found.is_number() => number,
+            _ => return Some(str::cmp(&payload::text(found), text)),
         };
 
         if let Some(wanted) = loose_number(text) {

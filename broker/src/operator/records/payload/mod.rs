@@ -43,7 +43,11 @@ pub(super) fn decode(bytes: &[u8], encoding: Encoding) -> Option<(Encoding, Valu
             rest: bytes,
             items_left: ITEMS_MAX,
         };
-        item(&mut input, DEPTH_MAX).filter(|_| input.rest.is_empty())
+        let value = item(&mut input, DEPTH_MAX)?;
+        if !input.rest.is_empty() {
+            return None;
+        }
+        Some(value)
     };
 
     let value = match encoding {
