@@ -117,6 +117,7 @@ impl Rights {
             values,
             accept: |_: &Rule| true,
         };
+
         let mut tries = self.filters(Deny).filter(|trie| trie.has(operation));
         tries.find_map(|trie| {
             if topic == PRESENCE_TOPIC && routing.is_presence(presence::LEVEL) {
@@ -134,6 +135,7 @@ impl Rights {
             if topic != OVERFLOW_TOPIC {
                 return None;
             }
+
             let mut under =
                 |level: &str| search.run(trie, level, Some(routing.overflowing_rest(level)?));
             // The level `OVERFLOW_TOPIC` always overflows, and every leading wildcard matches that

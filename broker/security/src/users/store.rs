@@ -128,6 +128,7 @@ impl Store {
         // The leader never sees a rejection, so the copy must be current before a change is
         // rejected here.
         self.catch_up().await;
+
         let mut waiting: VecDeque<_> = edits.iter().collect();
         while !waiting.is_empty() {
             let mut request = Request {
@@ -146,6 +147,7 @@ impl Store {
                 request.writes.push(write);
                 sent.push(next);
             }
+
             // The check follows the reading of `seen`, so the request conflicts with every change
             // after a takeover. Otherwise a paused run could bring back a removed user.
             if let Some(run) = restore_run
@@ -154,6 +156,7 @@ impl Store {
                 let message = "another operator has taken this restore over";
                 return Err(AdminError::new(ErrorCode::InvalidRequest, message));
             }
+
             let (response, was_repeated) = self.send_until_answered(&request, may_be_stored).await;
             self.local.reach(response.end).await;
             for (edit, is_stored) in sent.into_iter().zip(response.stored) {
@@ -165,6 +168,7 @@ impl Store {
                 }
             }
         }
+
         Ok(())
     }
 
