@@ -35,8 +35,10 @@ pub fn comparison_tag(config: &Config, cluster_id: &str, name: &str, value: &[u8
 /// that cannot be read, which the login service's client then reports.
 async fn of_lines(env: &Env, path: Option<&Path>) -> Option<Vec<u8>> {
     let file = read_file(env, path?).await.ok()?;
-    let lines = without_bom(&file).split(|byte| *byte == b'\n');
-    let mut lines: Vec<_> = lines.map(<[u8]>::trim_ascii).collect();
+    let mut lines: Vec<_> = without_bom(&file)
+        .split(|byte| *byte == b'\n')
+        .map(<[u8]>::trim_ascii)
+        .collect();
     lines.retain(|line| !line.is_empty() && !line.starts_with(b"#"));
     lines.sort_unstable();
     let mut context = digest::Context::new(&digest::SHA256);

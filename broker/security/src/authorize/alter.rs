@@ -78,8 +78,11 @@ impl Authorizer {
                 ));
             }
             let stored = &image.security.acls;
-            let new = acls.into_iter().map(Arc::new);
-            let new: BTreeSet<_> = new.filter(|acl| !stored.contains(acl)).collect();
+            let new: BTreeSet<_> = acls
+                .into_iter()
+                .map(Arc::new)
+                .filter(|acl| !stored.contains(acl))
+                .collect();
             let count = new.len();
             if stored.len() + count > ACLS_MAX {
                 return Err(invalid(format!(

@@ -162,8 +162,10 @@ impl Entry {
     /// is dropped, and a deny covers everything from that level on.
     fn filled(rule: &LoginRule, user: Option<&str>, client: Option<&str>) -> Option<Self> {
         let levels = rule.topic.split('/');
-        let filled = levels.clone().map_while(|level| fill(level, user, client));
-        let mut filled: Vec<String> = filled.collect();
+        let mut filled: Vec<String> = levels
+            .clone()
+            .map_while(|level| fill(level, user, client))
+            .collect();
         let is_whole = filled.len() == levels.count();
         if !is_whole && rule.is_allow {
             return None;

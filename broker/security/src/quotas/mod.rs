@@ -361,19 +361,21 @@ impl Meter {
             return;
         };
 
-        let limits = Rate::ALL.into_iter().filter_map(|rate| {
-            let (key, units) = rate.key();
-            let (owner, value) = entities::of_client(&state.stored, caller, key)?;
-            let bucket = state.buckets.entry((owner, key));
-            Some(Limit {
-                rate,
-                per_second: value * units,
-                bucket: bucket
-                    .or_insert_with(|| self.shared.new_bucket(key))
-                    .clone(),
+        let limits: Vec<Limit> = Rate::ALL
+            .into_iter()
+            .filter_map(|rate| {
+                let (key, units) = rate.key();
+                let (owner, value) = entities::of_client(&state.stored, caller, key)?;
+                let bucket = state.buckets.entry((owner, key));
+                Some(Limit {
+                    rate,
+                    per_second: value * units,
+                    bucket: bucket
+                        .or_insert_with(|| self.shared.new_bucket(key))
+                        .clone(),
+                })
             })
-        });
-        let limits: Vec<Limit> = limits.collect();
+            .collect();
         let limited = limits.iter().map(|limit| limit.rate.bit()).sum();
 
         *self.limits.lock() = limits;

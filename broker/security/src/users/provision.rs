@@ -160,10 +160,10 @@ impl Users {
         Box::pin(async move {
             let core = &self.0.core;
             let permit = core.rights(caller).cluster(op::Alter)?;
-            let users = users
+            let mut users = users
                 .into_iter()
-                .map(|user| user.validated(&core.config.security));
-            let mut users = users.collect::<Result<Vec<_>, _>>()?;
+                .map(|user| user.validated(&core.config.security))
+                .collect::<Result<Vec<_>, _>>()?;
             let mut names = HashSet::new();
             if let Some(user) = users.iter().find(|user| !names.insert(&user.name)) {
                 return Err(invalid(format!("user {} is listed twice", user.name)));
