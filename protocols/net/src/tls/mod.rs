@@ -1,11 +1,12 @@
 //! TLS 1.2 and 1.3 for listeners, from files that are reloaded while the node runs.
 //!
 //! ```text
-//!     files ──load──> Material ──> Configs ──> TlsAcceptor::accept ──> TlsStream
-//!   (pem.rs)        (material.rs)  swapped whole                        (stream.rs)
-//!                        └── Revocations ──> closes live connections (revocation.rs)
+//!   TlsFiles ──> Snapshot ─────> Material ─────> Configs ─────> TlsAcceptor ───> TlsStream
+//!  (files.rs)  (snapshot.rs)   (material.rs)   (configs.rs)    (acceptor.rs)    (stream.rs)
+//!                                   └── Revocations ──> closes live connections (revocation.rs)
 //! ```
 //!
+//! - [`Tls`] is the handle that listeners share. Its task (`reload`) swaps the [`Configs`] whole.
 //! - The keystore with its key, the truststore and the CRL are reloaded independently: a bad file
 //!   leaves its last good contents in force, and does not hold up a revocation in another.
 //! - The provider is rustls, or OpenSSL for old devices (`legacy`). Both use the same material.
@@ -13,8 +14,12 @@
 //!   is the same. Any other session resumes only under the [`Configs`] that began it. The chain of a
 //!   resumed session is checked again for its dates and for revocation.
 
+mod acceptor;
 mod certified_names;
 mod client_hello;
+mod configs;
+mod error;
+mod files;
 mod keystore;
 mod legacy;
 mod material;
@@ -27,7 +32,9 @@ mod problem;
 mod records;
 mod rejected;
 mod rejection;
+mod reload;
 mod revocation;
+mod snapshot;
 mod stored_session;
 mod stream;
 mod subject;
@@ -38,25 +45,26 @@ mod truststore;
 
 use std::{
     collections::BTreeSet,
-    fmt, io,
-    net::IpAddr,
-    path::{Path, PathBuf},
+    fmt,
+    path::Path,
     sync::{
-        Arc, OnceLock, Weak,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
 };
 
 use arc_swap::ArcSwap;
-use mainstem_env::{BoxFuture, Env, Stream};
+use mainstem_env::{BoxFuture, Env};
 use parking_lot::Mutex;
 use prometheus::{IntGauge, Registry};
-use rustls::{ProtocolVersion, ServerConfig, crypto::CryptoProvider, pki_types::CertificateDer};
-use tokio::{io::AsyncReadExt as _, sync::Notify};
+use rustls::{crypto::CryptoProvider, pki_types::CertificateDer};
+use tokio::sync::Notify;
 
 pub use self::{
+    acceptor::{ClientCertificate, TlsAcceptor},
     certified_names::CertifiedName,
+    error::TlsError,
+    files::TlsFiles,
     keystore::{Password, own_certificate},
     legacy::{OpensslClient, OpensslOptions},
     principal::{PrincipalMapper, RuleError},
@@ -66,111 +74,21 @@ pub use self::{
     ticket_keys::TicketKeys,
 };
 use self::{
-    certified_names::IsRevoked,
-    legacy::Proof,
-    material::{Configs, Material, Provider},
-    rejected::RecentRejections,
-    revocation::{LiveCertificates, Registration},
-    stored_session::SessionCache,
-    stream::{ReadAhead, TlsStream},
-    ticketer::Ticketer,
+    certified_names::IsRevoked, configs::Configs, material::Material, rejected::RecentRejections,
+    reload::reload_while_used, revocation::LiveCertificates,
 };
 pub(crate) use self::{rejected::watch_rejection, rejection::CertificateRejection};
 
-/// The pause between two readings of the files. Contents are compared, not times or inodes, so any way
-/// of replacing a file is noticed.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The time before its expiry from which a client's certificate counts as expiring.
-const EXPIRY_NOTICE_MS: i64 = 30 * 86_400_000;
+/// The target of the log lines of reloads and handshakes, by which operators filter them.
+const LOG_TARGET: &str = module_path!();
 
 /// The TLS 1.2 sessions that are remembered for clients without tickets, for each rule on client certificates.
 const SESSIONS_MAX: u16 = 4096;
-
-/// The files of some listeners, and their provider.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TlsFiles {
-    /// The certificate chain, and its key unless `key` is set. Without a keystore, only pre-shared
-    /// keys work.
-    pub keystore: Option<PathBuf>,
-    /// Opens a PKCS#12 keystore.
-    pub keystore_password: Password,
-    /// The private key.
-    pub key: Option<PathBuf>,
-    /// Opens an encrypted key.
-    pub key_password: Password,
-    /// The CAs of client certificates: a file, a directory in OpenSSL's layout, or a
-    /// colon-separated list of both. Without a truststore, no client certificate is accepted.
-    pub truststore: Option<PathBuf>,
-    /// Opens a PKCS#12 truststore.
-    pub truststore_password: Password,
-    /// The revocation lists of those CAs.
-    pub crl: Option<PathBuf>,
-    /// The settings of the provider `openssl`. `None` selects rustls.
-    pub openssl: Option<OpensslOptions>,
-}
-
-/// Whether a listener asks for a client certificate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClientCertificate {
-    /// The listener asks for no certificate.
-    None,
-    /// A client may have none, but not a bad one.
-    Requested,
-    /// A client must have one.
-    Required,
-}
-
-/// The reason that TLS cannot be set up. The error never holds the contents of a file.
-#[derive(Debug, thiserror::Error)]
-pub enum TlsError {
-    /// A file cannot be used.
-    #[error("TLS {role} {}: {problem}", path.display())]
-    File {
-        /// `keystore`, `key`, `truststore`, `CRL` or `PSK file`.
-        role: &'static str,
-        path: PathBuf,
-        /// The problem, and advice on fixing it.
-        problem: String,
-    },
-    /// rustls rejects the configuration.
-    #[error("failed to set up TLS: {0}")]
-    Setup(#[from] rustls::Error),
-    /// OpenSSL rejects the cipher list, or another part of the configuration.
-    #[error("failed to set up TLS with OpenSSL: {0}")]
-    Openssl(#[from] openssl::error::ErrorStack),
-    /// The runtime is shutting down.
-    #[error("failed to load the TLS files: the node is stopping")]
-    Stopping,
-}
 
 /// A node's certificate and trusted CAs. Cheap to clone. The files are reloaded until the last
 /// clone is dropped.
 #[derive(Clone)]
 pub struct Tls(Arc<TlsShared>);
-
-/// The handshake settings of one listener.
-#[derive(Debug, Clone)]
-pub struct TlsAcceptor {
-    tls: Tls,
-    /// The listener's name, to which its session tickets are bound.
-    listener: &'static str,
-    client_certificate: ClientCertificate,
-    timeout: Duration,
-    /// The config key that selects the listener's provider. `None` unless there is such a key and
-    /// the provider is rustls.
-    provider_key: Option<Arc<str>>,
-}
-
-/// A connection after its handshake.
-pub(crate) struct Secured {
-    pub(crate) stream: Box<dyn Stream>,
-    /// For [`PendingLogin::certificate_user`](crate::PendingLogin::certificate_user).
-    pub(crate) certificate_user: Option<String>,
-    pub(crate) certificate: Option<Box<CertificateSubject>>,
-    /// For [`PendingLogin::has_tls13_tickets`](crate::PendingLogin::has_tls13_tickets).
-    pub(crate) has_tls13_tickets: bool,
-}
 
 struct TlsShared {
     env: Env,
@@ -200,19 +118,6 @@ struct TlsShared {
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
-
-// === impl TlsFiles ===
-
-impl TlsFiles {
-    /// Lists the problems for which [`Tls::start`] would fail, at most one for each file.
-    pub async fn problems(self, env: &Env) -> Vec<TlsError> {
-        let world = env.clone();
-        let problems = env.blocking("tls-check", move || Material::problems(&world, &self));
-        problems.await.unwrap_or_else(|| vec![TlsError::Stopping])
-    }
-}
-
-// === impl Tls ===
 
 impl Tls {
     /// Loads the files, and starts a task that reloads changed files.
@@ -363,256 +268,11 @@ impl Tls {
     pub fn use_ticket_keys(&self, keys: Arc<TicketKeys>) {
         self.0.ticket_keys.store(keys);
     }
-
-    /// Creates the acceptor for a listener whose clients have `timeout` for their handshake.
-    pub fn acceptor(
-        &self,
-        client_certificate: ClientCertificate,
-        timeout: Duration,
-    ) -> TlsAcceptor {
-        if client_certificate != ClientCertificate::None {
-            self.0.asks_for_certificates.store(true, Ordering::Relaxed);
-        }
-        TlsAcceptor {
-            tls: self.clone(),
-            listener: "",
-            client_certificate,
-            timeout,
-            provider_key: None,
-        }
-    }
 }
 
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tls").finish_non_exhaustive()
-    }
-}
-
-async fn reload_while_used(
-    env: Env,
-    shared: Weak<TlsShared>,
-    requests: Arc<Notify>,
-    mut material: Material,
-) {
-    loop {
-        let is_requested = env
-            .timeout(RELOAD_INTERVAL, requests.notified())
-            .await
-            .is_ok();
-        let Some(shared) = shared.upgrade() else {
-            return;
-        };
-        shared.ticket_keys.load().erase_expired();
-        let reloaded = env.blocking("tls-reload", move || {
-            if material.reload(is_requested) {
-                shared.install(&material);
-            }
-            shared.refresh(&material);
-            material
-        });
-        match reloaded.await {
-            Some(returned) => material = returned,
-            None => return,
-        }
-    }
-}
-
-// === impl TlsShared ===
-
-impl TlsShared {
-    /// Updates the metrics and the faults.
-    fn refresh(&self, material: &Material) {
-        self.expiry.set(material.expires_in_s());
-        let expiring = self
-            .live
-            .count_expiring(self.env.host_wall_ms() + EXPIRY_NOTICE_MS);
-        self.clients_expiring
-            .set(i64::try_from(expiring).unwrap_or(i64::MAX));
-        let rejected = material.rejected_files();
-        self.file_rejected.set(i64::from(!rejected.is_empty()));
-        self.rejected_files.store(Arc::new(rejected));
-        self.keystore_faults
-            .store(Arc::new(material.keystore_faults()));
-    }
-
-    fn install(&self, material: &Material) {
-        let configs = match material.configs() {
-            Ok(configs) => Arc::new(configs),
-            Err(error) => return tracing::error!(%error, "failed to apply the reloaded TLS files"),
-        };
-        // A reload stores the configs and then scans the connections. A new connection registers
-        // and then loads the configs. So at least one of the two sees the other.
-        self.configs.store(configs.clone());
-        let revoked_connections = self.live.close_revoked(&configs.revocations);
-        if material.is_current() {
-            tracing::info!(revoked_connections, "reloaded TLS files");
-        } else {
-            tracing::warn!(
-                revoked_connections,
-                "the TLS reload is incomplete: only the good files were applied"
-            );
-        }
-    }
-
-    /// Returns the user and subject of a chain that was verified with `configs`, and registers the
-    /// connection so that a later CRL can close it.
-    fn identify(
-        &self,
-        configs: &Configs,
-        chain: &[CertificateDer<'_>],
-    ) -> Result<((String, Box<CertificateSubject>), Registration), rustls::Error> {
-        let unparsable = || rustls::Error::from(rustls::CertificateError::BadEncoding);
-        let own = chain.first().ok_or_else(unparsable)?;
-        let subject = subject::of_certificate(own).ok_or_else(unparsable)?;
-
-        // The chain of a resumed session was verified when the session began. Since then, the
-        // chain may have expired, or the clock may have stepped back.
-        let now_s = self.env.host_wall_ms() / 1000;
-        let note = |_: &rustls::Error| rejected::note(own);
-        let path = configs.check_validity(chain, now_s).inspect_err(note)?;
-
-        let user = self.mapper.user_of(own, &subject.name);
-        let summary = CertificateSummary::named(own, |_| user.clone()).ok_or_else(unparsable)?;
-        let registration = self.live.register(summary, path);
-        // The CRL may have changed during the handshake.
-        registration
-            .check(&self.configs.load().revocations)
-            .inspect_err(note)?;
-
-        let user = user.unwrap_or_else(|| {
-            tracing::warn!(
-                client_id = "",
-                reason = "no_mapping_rule",
-                subject = %subject.name,
-                "no rule of ssl.principal.mapping.rules matches a client certificate"
-            );
-            String::new()
-        });
-        Ok(((user, Box::new(subject)), registration))
-    }
-}
-
-// === impl TlsAcceptor ===
-
-impl TlsAcceptor {
-    /// Sets the listener's name. A session ticket resumes only at listeners with the same name.
-    #[must_use]
-    pub fn named(mut self, listener: &'static str) -> Self {
-        self.listener = listener;
-        self
-    }
-
-    /// Sets the config key that the log recommends after a failed handshake that the provider
-    /// `openssl` might accept.
-    #[must_use]
-    pub fn advising(mut self, key: &str) -> Self {
-        self.provider_key = Some(key.into());
-        self
-    }
-
-    /// The advice to append to the log line of a failed handshake, if any.
-    pub(crate) fn advice(&self, error: &io::Error) -> Option<String> {
-        let key = self.provider_key.as_ref()?;
-        let cause = rejection::legacy_cause(error)?;
-        Some(format!("; for a device with {cause}, set {key} to openssl"))
-    }
-
-    /// Keeps a report of a rejected certificate, and returns the certificate's unverified claims.
-    pub(crate) fn report_rejected(
-        &self,
-        der: &[u8],
-        host: IpAddr,
-        reason: &str,
-    ) -> Option<CertificateSummary> {
-        let shared = &self.tls.0;
-        let unverified =
-            CertificateSummary::named(der, |subject| shared.mapper.user_of(der, subject))?;
-        shared.rejections.lock().add(RejectedCertificate {
-            unverified: unverified.clone(),
-            reason: reason.to_owned(),
-            host: host.to_canonical(),
-            time_ms: shared.env.wall_ms(),
-            count: 1,
-        });
-        Some(unverified)
-    }
-
-    /// The acceptor for a connection that has used `elapsed` of its time.
-    pub(crate) fn after(&self, elapsed: Duration) -> Self {
-        Self {
-            timeout: self.timeout.saturating_sub(elapsed),
-            ..self.clone()
-        }
-    }
-
-    /// Does the server's side of the handshake.
-    ///
-    /// # Errors
-    /// `TimedOut`; `InvalidData` with the TLS error; or the stream has ended.
-    pub(crate) async fn accept(&self, stream: Box<dyn Stream>) -> io::Result<Secured> {
-        let handshake = self.tls.0.env.timeout(self.timeout, self.handshake(stream));
-        let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the handshake timed out");
-        handshake.await.map_err(timed_out)?
-    }
-
-    /// Gives `config` the ticketer and the session cache for one handshake, and returns the ticketer.
-    /// The verifier and the scope of the tickets come from the same [`Configs`], even during a reload.
-    fn prepare_resumption(&self, config: &mut ServerConfig, configs: &Configs) -> Arc<Ticketer> {
-        let ticketer = Arc::new(Ticketer::new(self, &configs.trust_digest));
-        config.ticketer = ticketer.clone();
-
-        let sessions = config.session_storage.clone();
-        config.session_storage = Arc::new(SessionCache::new(&self.tls, sessions));
-        ticketer
-    }
-
-    async fn handshake(&self, mut stream: Box<dyn Stream>) -> io::Result<Secured> {
-        // In a queue of handshakes, an empty read waits for the first turn. So a peer that is silent
-        // or waits costs none of the provider's memory.
-        let _nothing = stream.read(&mut []).await?;
-        let shared = &self.tls.0;
-        let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-        let configs = shared.configs.load_full();
-        match configs.provider(self.client_certificate).map_err(invalid)? {
-            Provider::Rustls(mut config) => {
-                let ticketer = self.prepare_resumption(Arc::make_mut(&mut config), &configs);
-                let acceptor = tokio_rustls::TlsAcceptor::from(config);
-                let mut session = acceptor.accept(ReadAhead::new(stream)).await?;
-                session.get_mut().0.finish_handshake();
-
-                let (_, connection) = session.get_ref();
-                let is_tls13 = connection.protocol_version() == Some(ProtocolVersion::TLSv1_3);
-                let chain = connection.peer_certificates();
-                let identity = chain.map(|chain| shared.identify(&configs, chain));
-                let (names, registration) = identity.transpose().map_err(invalid)?.unzip();
-                let (user, certificate) = names.unzip();
-                Ok(Secured {
-                    stream: Box::new(TlsStream::new(session, registration)),
-                    certificate_user: user,
-                    certificate,
-                    has_tls13_tickets: is_tls13 && ticketer.has_issued(),
-                })
-            }
-            Provider::Openssl(contexts) => {
-                let (session, proof) = contexts.accept(self.client_certificate, stream).await?;
-                let (user, certificate, registration) = match proof {
-                    Proof::Nothing => (None, None, None),
-                    Proof::PskIdentity(identity) => (Some(identity), None, None),
-                    Proof::Chain(chain) => {
-                        let identity = shared.identify(&configs, &chain).map_err(invalid)?;
-                        let ((user, subject), registration) = identity;
-                        (Some(user), Some(subject), Some(registration))
-                    }
-                };
-                Ok(Secured {
-                    has_tls13_tickets: session.has_tls13_tickets(),
-                    stream: Box::new(TlsStream::new(session, registration)),
-                    certificate_user: user,
-                    certificate,
-                })
-            }
-        }
     }
 }
 

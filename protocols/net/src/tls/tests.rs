@@ -2,7 +2,12 @@ mod records;
 mod replaced_ca;
 mod resumption;
 
-use std::{io::IoSlice, net::SocketAddr};
+use std::{
+    io::{self, IoSlice},
+    net::SocketAddr,
+    path::PathBuf,
+    time::Duration,
+};
 
 use mainstem_env::MemFs;
 use rcgen::{
@@ -16,7 +21,7 @@ use rustls::{
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
-use super::*;
+use super::{acceptor::Secured, *};
 use crate::{Handler, ListenerOptions, Listening, NetMetrics};
 
 type Authority = CertifiedIssuer<'static, KeyPair>;

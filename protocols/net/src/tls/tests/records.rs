@@ -6,10 +6,14 @@ use std::{
     task::{Context, Poll},
 };
 
+use mainstem_env::Stream;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, ReadBuf};
 
 use super::*;
-use crate::tls::stream::TLS12_SEPARATE_RECORDS_MAX;
+use crate::tls::{
+    configs::Provider,
+    stream::{ReadAhead, TLS12_SEPARATE_RECORDS_MAX, TlsStream},
+};
 
 /// A socket that counts its writes.
 struct CountedWrites {

@@ -11,6 +11,7 @@ use rustls::{
 };
 
 use super::*;
+use crate::tls::ticketer::Ticketer;
 
 /// A clock whose uptime and date the test sets.
 struct Uptime {
