@@ -5,7 +5,11 @@ use std::{cell::Cell, io, net::SocketAddr, pin::pin, sync::Arc};
 
 use mainstem_env::{BoxFuture, Env};
 
-use super::{Acceptor, Admitted, Connection, Handler, ListenerShared};
+use super::{
+    Connection, Handler,
+    acceptor::Acceptor,
+    shared::{Admitted, ListenerShared},
+};
 use crate::{
     ProxyProtocol, TlsAcceptor,
     handshakes::HandshakeGate,

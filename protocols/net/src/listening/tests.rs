@@ -1,11 +1,14 @@
-use mainstem_env::{Clock, MemFs, Net, RealTasks, SeededRandom};
+use std::io;
+
+use mainstem_env::{BoxFuture, Clock, Listener, MemFs, Net, RealTasks, SeededRandom, Stream};
 use prometheus::Registry;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream},
     sync::{Mutex, mpsc, oneshot},
 };
 
-use super::*;
+use super::{acceptor::BACKOFF_MIN, *};
+use crate::{FileLimit, IpLimit, PendingLimit, PendingLogin, SharedLimit};
 
 type Accepted = io::Result<(Box<dyn Stream>, SocketAddr)>;
 
