@@ -1,5 +1,12 @@
 //! Copies all partitions of the remote's topics to local topics, as a `read_committed` consumer
 //! without a group.
+//!
+//! This file runs the fetches. [`placement`] chooses where a partition begins, [`copier`] stores
+//! the fetched records, and [`lag`] measures what is left to fetch.
+
+mod copier;
+mod lag;
+mod placement;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,29 +23,28 @@ use kafka_protocol::{
         fetch_response::PartitionData,
     },
 };
-use mainstem_env::charge_work;
-use mainstem_record::{BatchError, BatchHeader, RecordView, TimestampMs, records};
 use uuid::Uuid;
 
+use self::{copier::Copier, lag::InboundLag, placement::place};
 use super::{
     RetryWindow, TRANSIT_LOOK, accepted,
     cluster::{Cluster, Missing},
-    committed::{Committed, DECOMPRESSED_BYTES_MAX, Fetched},
     connection::Connection,
     fingerprint::{self, NO_EPOCH, Verdict},
-    local::{LocalTopic, Unfit},
+    local::LocalTopic,
     local_name, remote_names,
-    start::{EARLIEST, LATEST, READ_COMMITTED, list_offsets},
+    start::{EARLIEST, READ_COMMITTED, list_offsets},
     topic_name,
 };
 use crate::{
     failure::Failure,
-    loops::Passed,
     memory::{LinkMemory, STEP_BYTES_MIN},
     metrics::Skip,
-    running::{RemotePosition, Running, Start},
-    violation::Violation,
+    running::{RemotePosition, Running},
 };
+
+/// The target of the log lines of `--in`, by which operators filter them.
+const LOG_TARGET: &str = module_path!();
 
 /// The pause of a blocked `--in`, while `--out` goes on.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(15);
@@ -57,27 +63,11 @@ struct Consumer<'a> {
     /// The number of fetches sent to each leader. The count rotates the partitions, so that none
     /// starves.
     turns: BTreeMap<i32, usize>,
-    /// The unread offsets of each partition that has any.
-    lags: BTreeMap<(String, i32), u64>,
-    /// The leaders whose last response reported the end of every partition.
-    measured: BTreeSet<i32>,
+    lag: InboundLag,
     /// Whether the session fetches by topic id.
     has_ids: bool,
     /// The partitions whose [`fingerprint`] this session has yet to compare.
     unverified: BTreeSet<(String, i32)>,
-}
-
-/// Copies the batches of one partition of a response.
-struct Copier<'a> {
-    link: &'a Running,
-    topic: &'a str,
-    partition: i32,
-    local: LocalTopic<'a>,
-    /// The topic goes both ways, so the link's own records come back.
-    has_echoes: bool,
-    has_ids: bool,
-    /// The position after the records that were pushed to `local`.
-    position: RemotePosition,
 }
 
 /// Copies inbound records until a lasting failure. Calls `opened` once every partition has a
@@ -125,8 +115,6 @@ fn record_bytes(response: &FetchResponse) -> usize {
         .sum()
 }
 
-// === impl Consumer ===
-
 impl<'a> Consumer<'a> {
     async fn open(link: &'a Running, known: &mut Vec<String>) -> Result<Self, Failure> {
         let spec = &link.remote.spec;
@@ -140,117 +128,20 @@ impl<'a> Consumer<'a> {
             cluster,
             memory: LinkMemory::new(&link.selection.node),
             turns: BTreeMap::new(),
-            lags: BTreeMap::new(),
-            measured: BTreeSet::new(),
+            lag: InboundLag::default(),
         };
 
         let mut has_placed = false;
         for name in &names {
             LocalTopic::open(link, &local_name(link, name)).await?;
-            has_placed |= consumer.place(name).await?;
+            has_placed |=
+                place(link, &mut consumer.cluster, name, &mut consumer.unverified).await?;
         }
 
         if has_placed {
             link.save().await?;
         }
         Ok(consumer)
-    }
-
-    /// Assigns a position to each partition of a topic that has none, and returns whether there was
-    /// such a partition. Only a topic that the link has never read begins at the stored ends or at
-    /// `--from`: all records of an added partition or a recreated topic are new.
-    async fn place(&mut self, name: &str) -> Result<bool, Failure> {
-        let link = self.link;
-        let topic = &self.cluster.topics[name];
-        let topic_id = topic.id;
-        let source = self.cluster.source;
-        // An upgrade or downgrade can make a remote gain or lose topic ids.
-        let is_same = |known: &RemotePosition| match (known.topic_id, topic_id) {
-            (0, _) | (_, 0) => known.source.cluster() == source.cluster(),
-            (known_id, _) => known_id == topic_id,
-        };
-        let is_known = link
-            .remote_position(name, 0)
-            .is_some_and(|known| is_same(&known));
-
-        let mut unplaced = BTreeMap::<i32, Vec<i32>>::new();
-        for (index, leader) in (0..).zip(&topic.leaders) {
-            match link.remote_position(name, index) {
-                Some(known) if is_same(&known) => {
-                    link.set_remote_position(
-                        name,
-                        index,
-                        RemotePosition {
-                            topic_id,
-                            source,
-                            ..known
-                        },
-                    );
-                    if known.epoch < NO_EPOCH {
-                        self.unverified.insert((name.to_owned(), index));
-                    }
-                }
-                _ => unplaced.entry(*leader).or_default().push(index),
-            }
-        }
-
-        let is_new = link.remote_position(name, 0).is_none();
-        let noted = link.link.remote_starts.get(name);
-        let start = if is_new && noted.is_none() {
-            link.start()
-        } else {
-            Start::Earliest
-        };
-        let mut offsets = BTreeMap::new();
-        for (leader, partitions) in unplaced {
-            let connection = self.cluster.leader(leader)?;
-            let found = match start {
-                Start::Earliest => list_offsets(connection, name, &partitions, EARLIEST).await?,
-                Start::Time(time) => {
-                    // The ends are listed first, so that a record that arrives between the two
-                    // requests is not skipped.
-                    let ends = list_offsets(connection, name, &partitions, LATEST).await?;
-                    let timed = list_offsets(connection, name, &partitions, time.max(0)).await?;
-                    let earlier = |(end, at): (i64, i64)| if at < 0 { end } else { at.min(end) };
-                    ends.into_iter().zip(timed).map(earlier).collect()
-                }
-            };
-            offsets.extend(partitions.into_iter().zip(found));
-        }
-
-        if let Some(noted) =
-            noted.filter(|noted| is_new && noted.topic_id == topic_id.to_be_bytes())
-        {
-            for (offset, end) in offsets.values_mut().zip(&noted.offsets) {
-                *offset = *end;
-            }
-        }
-
-        let noted_id = noted.map(|noted| u128::from_be_bytes(noted.topic_id));
-        let known = link.remote_position(name, 0);
-        let known_id = known.map(|known| known.topic_id).or(noted_id);
-        let is_another =
-            !is_known && known_id.is_some_and(|id| known.is_some() || (id != 0 && id != topic_id));
-        if is_another && known.is_some_and(|known| known.source.is_another_remote(source)) {
-            tracing::info!(link = %link.name, topic = name, "link reads another cluster's topic from its start");
-        } else if is_another {
-            let topic = format!("remote topic {name}");
-            link.counters.deleted(&topic);
-            link.counters.lost_with(&topic, 0);
-        }
-
-        // Partition 0 comes last, because a position for partition 0 implies one for every
-        // partition.
-        for (&index, &offset) in offsets.iter().rev() {
-            let position = RemotePosition {
-                offset,
-                epoch: NO_EPOCH,
-                topic_id,
-                source,
-            };
-            link.set_remote_position(name, index, position);
-        }
-        Ok(!offsets.is_empty())
     }
 
     async fn serve(mut self, retry_window: &mut RetryWindow) -> Result<Infallible, Failure> {
@@ -262,12 +153,12 @@ impl<'a> Consumer<'a> {
         loop {
             let (leader, response) = self.next_response().await?;
             // The lag is also reported before the copy, which may block the link.
-            self.report_lag(leader, &response);
+            self.lag.report(self.link, &self.cluster, leader, &response);
 
             self.memory
                 .set(self.buffered_bytes() + record_bytes(&response));
             let has_advanced = self.take(leader, &response).await?;
-            self.report_lag(leader, &response);
+            self.lag.report(self.link, &self.cluster, leader, &response);
             drop(response);
             self.memory.set(self.buffered_bytes());
 
@@ -307,41 +198,6 @@ impl<'a> Consumer<'a> {
             .values()
             .map(Connection::buffered_bytes)
             .sum()
-    }
-
-    /// Compares the positions with the ends in `response`.
-    fn report_lag(&mut self, leader: i32, response: &FetchResponse) {
-        let mut partitions = response
-            .responses
-            .iter()
-            .flat_map(|topic| &topic.partitions);
-        if response.error_code == 0 && partitions.all(|data| data.error_code == 0) {
-            self.measured.insert(leader)
-        } else {
-            self.measured.remove(&leader)
-        };
-
-        for topic in &response.responses {
-            let name = &self.cluster.name_of(topic);
-            for data in topic.partitions.iter().filter(|data| data.error_code == 0) {
-                let index = data.partition_index;
-                let Some(position) = self.link.remote_position(name, index) else {
-                    continue;
-                };
-                let lag = data.last_stable_offset.saturating_sub(position.offset);
-                match u64::try_from(lag) {
-                    Ok(lag @ 1..) => self.lags.insert((name.to_owned(), index), lag),
-                    _ => self.lags.remove(&(name.to_owned(), index)),
-                };
-            }
-        }
-
-        let total = self
-            .lags
-            .values()
-            .fold(0, |sum, lag| lag.saturating_add(sum));
-        let is_known = self.measured.len() == self.cluster.leaders.len();
-        self.link.inbound_lag(is_known.then_some(total));
     }
 
     fn fetch(&mut self, leader: i32, wait_ms: i32) -> Result<(), Failure> {
@@ -500,178 +356,7 @@ impl<'a> Consumer<'a> {
             return Ok(position);
         }
 
-        let spec = &link.remote.spec;
-        let unprefixed = topic.strip_prefix(&spec.remote_prefix);
-        let copier = Copier {
-            link,
-            topic,
-            partition,
-            local: LocalTopic::open(link, &local_name(link, topic)).await?,
-            has_echoes: spec.out.iter().any(|name| Some(&**name) == unprefixed),
-            has_ids: self.has_ids,
-            position,
-        };
+        let copier = Copier::open(link, topic, partition, self.has_ids, position).await?;
         copier.copy(data).await
-    }
-}
-
-// === impl Copier ===
-
-impl Copier<'_> {
-    async fn copy(mut self, data: &PartitionData) -> Result<RemotePosition, Failure> {
-        for fetched in Committed::new(data) {
-            let header = match fetched {
-                Ok(Fetched::Hidden(header)) => header,
-                Ok(Fetched::Records(header, batch)) => {
-                    if let Err(error) = self.copy_batch(&header, &batch).await? {
-                        self.pass_batch(&header, &error).await?;
-                    }
-                    header
-                }
-                Ok(Fetched::Corrupt(header, error)) => {
-                    self.pass_batch(&header, &error).await?;
-                    header
-                }
-                Err(error) => {
-                    self.flush().await?;
-                    let record = self.record_name(self.position.offset);
-                    return Err(Failure::blocked(format!("{record}: {error}")));
-                }
-            };
-
-            // A marker is the only record of its batch.
-            let timestamp = header
-                .attributes
-                .is_control()
-                .then_some(header.max_timestamp);
-            self.advance(&header, header.next_offset().0, timestamp);
-        }
-
-        self.flush().await?;
-        self.checked_position()
-    }
-
-    /// Returns the position for the link's checkpoint, if every copied record is durable here.
-    fn checked_position(&self) -> Result<RemotePosition, Failure> {
-        match self.local.unconfirmed {
-            0 => Ok(self.position),
-            count => Err(self.link.discard(&Violation::NotDurable(count))),
-        }
-    }
-
-    /// Copies the records of one batch. The inner error means that the batch cannot be read.
-    async fn copy_batch(
-        &mut self,
-        header: &BatchHeader,
-        batch: &[u8],
-    ) -> Result<Result<(), BatchError>, Failure> {
-        let records = match records(batch, DECOMPRESSED_BYTES_MAX) {
-            Ok(records) => records,
-            Err(error) => return Ok(Err(error)),
-        };
-
-        // A decompressed batch may be far larger than the response, which is charged already.
-        let mut memory = LinkMemory::new(&self.link.selection.node);
-        memory.set(records.body_bytes().saturating_sub(batch.len()));
-        charge_work(records.body_bytes()).await;
-
-        for record in &records {
-            let record = match record {
-                Ok(record) => record,
-                Err(error) => return Ok(Err(error)),
-            };
-            if record.offset.0 >= self.position.offset {
-                self.copy_record(&record).await?;
-            }
-            self.advance(header, record.offset.next().0, Some(record.timestamp));
-        }
-        Ok(Ok(()))
-    }
-
-    async fn copy_record(&mut self, record: &RecordView<'_>) -> Result<(), Failure> {
-        let mark = self.local.mark(record);
-        let encoded = match mark.in_headers(record.headers.iter()) {
-            Passed::OtherWay if self.has_echoes => return Ok(()),
-            Passed::SameWay => Err(Unfit::Never(Skip::Loop)),
-            Passed::Never | Passed::OtherWay => self.local.encode(record, &mark).await,
-        };
-        match encoded {
-            Ok(encoded) => {
-                while !self.link.pace.admit(encoded.size_bytes()) {
-                    self.flush().await?;
-                    self.link.pace.ready().await;
-                }
-                if self.local.is_full(&encoded) {
-                    self.flush().await?;
-                }
-                self.local.push(self.partition, record, encoded);
-            }
-            Err(Unfit::Never(why)) => {
-                let name = self.record_name(record.offset.0);
-                self.link.skipped(why, 1, &name);
-            }
-            Err(Unfit::Invalid(why)) => self.block(record.offset.0, 1, why).await?,
-            Err(Unfit::Interrupted) => return Err(Failure::retry("the node is stopping")),
-        }
-        Ok(())
-    }
-
-    async fn pass_batch(
-        &mut self,
-        header: &BatchHeader,
-        error: &BatchError,
-    ) -> Result<(), Failure> {
-        let first = self.position.offset.max(header.base_offset.0);
-        match u64::try_from(header.next_offset().0.saturating_sub(first)) {
-            Ok(count @ 1..) => self.block(first, count, error.to_string()).await,
-            _ => Err(Failure::blocked(format!(
-                "{}: {error}",
-                self.record_name(first)
-            ))),
-        }
-    }
-
-    /// Blocks the link at `count` records from `offset`, unless the operator has skipped these
-    /// records.
-    async fn block(&mut self, offset: i64, count: u64, why: String) -> Result<(), Failure> {
-        self.flush().await?;
-        let name = self.record_name(offset);
-        if !self.link.take_skip(&name) {
-            return Err(Failure::blocked_at(name, why));
-        }
-        self.link.skipped(Skip::Operator, count, &name);
-        Ok(())
-    }
-
-    /// Moves the position forward to `offset`. `timestamp` belongs to the record before `offset`,
-    /// if known.
-    fn advance(&mut self, header: &BatchHeader, offset: i64, timestamp: Option<TimestampMs>) {
-        if offset > self.position.offset {
-            self.position.offset = offset;
-            self.position.epoch = if self.has_ids {
-                header.leader_epoch.0.max(NO_EPOCH)
-            } else {
-                timestamp.map_or(NO_EPOCH, fingerprint::of)
-            };
-        }
-    }
-
-    async fn flush(&mut self) -> Result<(), Failure> {
-        self.local.flush().await?;
-        let position = self.checked_position()?;
-        if let Some(before) = self.link.remote_position(self.topic, self.partition) {
-            self.link
-                .inbound_passed(position.offset.abs_diff(before.offset));
-        }
-        self.link
-            .set_remote_position(self.topic, self.partition, position);
-        Ok(())
-    }
-
-    fn record_name(&self, offset: i64) -> String {
-        format!(
-            "remote partition {}-{} offset {offset}",
-            self.topic, self.partition
-        )
     }
 }
