@@ -328,11 +328,13 @@ impl Routing {
                 None,
             ));
         };
+
         // The appends in a forwarding queue came earlier, and must not be overtaken.
-        let busy = access.forwarders.get(&id).map(|found| found.clone());
-        if let Some(forwarder) = busy.filter(|forwarder| forwarder.is_busy()) {
+        let forwarder = access.forwarders.get(&id).map(|found| found.clone());
+        if let Some(forwarder) = forwarder.filter(|forwarder| forwarder.is_busy()) {
             return Ok(PartitionAccess::Remote(forwarder, None));
         }
+
         match self.leader(id) {
             Leader::Here(partition) => Ok(PartitionAccess::Local(partition, None)),
             Leader::Unknown => Err(ErrorCode::UnknownTopicOrPartition),

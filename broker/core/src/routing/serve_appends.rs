@@ -37,7 +37,7 @@ const APPEND_BYTES: usize = size_of::<Item>() + size_of::<Enqueued>() + 256;
 #[derive(Default)]
 struct IncomingPipeline {
     /// Locked while a batch is enqueued.
-    sequence: Mutex<BatchSequencer>,
+    sequencer: Mutex<BatchSequencer>,
     /// Wakes the batches that wait for a predecessor.
     advanced: Notify,
     /// The number of enqueued batches whose responses must not linger.
@@ -108,14 +108,7 @@ impl AppendService {
     /// Appends a batch. Sets `linger` if only quiet clients wait for the response, which can then
     /// travel with the next replication frame.
     async fn append(&self, from: BrokerId, body: Bytes, linger: &mut Duration) -> Reply {
-        let serving = self.routing.upgrade().and_then(|routing| {
-            let appender = routing
-                .appender()
-                .filter(|appender| !appender.is_closing())?;
-            Some((routing, appender))
-        });
-        let (routing, appender) = serving.ok_or_else(stopping)?;
-
+        let (routing, appender) = self.serving().ok_or_else(stopping)?;
         let batch = ForwardedBatch::decode(&body).ok_or_else(malformed)?;
         let id = batch.partition;
         if !routing.partitions.leads(id) {
@@ -137,26 +130,30 @@ impl AppendService {
             pipeline.urgent_batches.fetch_add(1, Relaxed);
         }
 
-        let mut outcomes = outcomes(&routing, appends).await;
-        for outcome in &mut outcomes {
-            if *outcome == Err(AppendError::NotLeaderUnwritten)
-                && routing.node.image().feature_level < FeatureLevel::V6
-            {
-                *outcome = Err(AppendError::NotLeader);
-            }
-        }
+        let mut outcomes = await_outcomes(&routing, appends).await;
+        adapt_to_feature_level(&routing, &mut outcomes);
 
         // The sender settles responses in order, so an urgent successor waits for this one too.
         let is_urgent = pipeline.urgent_batches.load(Relaxed) != urgent_before;
         if !is_urgent && outcomes.iter().all(Result::is_ok) {
             *linger = routing.next_frame_within(id, from).unwrap_or_default();
         }
+
         Ok(encode_outcomes(&outcomes))
+    }
+
+    /// Returns the parts that serve an append, or `None` if this node is stopping.
+    fn serving(&self) -> Option<(Arc<Routing>, Arc<dyn Appender>)> {
+        let routing = self.routing.upgrade()?;
+        let appender = routing
+            .appender()
+            .filter(|appender| !appender.is_closing())?;
+        Some((routing, appender))
     }
 }
 
 /// Waits for `appends` and for their follow-ups, which run concurrently.
-async fn outcomes(routing: &Routing, appends: Vec<Enqueued>) -> Vec<Outcome> {
+async fn await_outcomes(routing: &Routing, appends: Vec<Enqueued>) -> Vec<Outcome> {
     let mut outcomes = Vec::with_capacity(appends.len());
     let mut unfinished = Vec::new();
     for Enqueued { ticket, follow_up } in appends {
@@ -171,10 +168,22 @@ async fn outcomes(routing: &Routing, appends: Vec<Enqueued>) -> Vec<Outcome> {
         }
         outcomes.push(outcome);
     }
+
     for (index, ticket) in unfinished {
         outcomes[index] = ticket.await;
     }
     outcomes
+}
+
+/// Replaces the errors that a sender of an older release would not know.
+fn adapt_to_feature_level(routing: &Routing, outcomes: &mut [Outcome]) {
+    for outcome in outcomes {
+        if *outcome == Err(AppendError::NotLeaderUnwritten)
+            && routing.node.image().feature_level < FeatureLevel::V6
+        {
+            *outcome = Err(AppendError::NotLeader);
+        }
+    }
 }
 
 // === impl IncomingPipeline ===
@@ -190,26 +199,26 @@ impl IncomingPipeline {
     ) -> Result<Vec<Enqueued>, Rejection> {
         let gap = || Code::OutOfSequence.with("the preceding batch is not stored");
         loop {
-            let mut sequence = self.sequence.lock().await;
-            match sequence.admit(batch.position) {
+            let mut sequencer = self.sequencer.lock().await;
+            match sequencer.admit(batch.position) {
                 Ok(chain) => {
                     self.advanced.notify_waiters();
                     let items: Vec<_> = batch.items.iter().collect();
                     let appends = appender.enqueue(batch.partition, &items, &chain).await;
                     if !appends.iter().any(Enqueued::is_to_be_retried) {
-                        sequence.enqueued(chain);
+                        sequencer.enqueued(chain);
                     }
                     return Ok(appends);
                 }
                 Err(OutOfTurn::Early) => {
                     let advanced = self.advanced.notified();
-                    drop(sequence);
-                    let waited = routing
+                    drop(sequencer);
+                    routing
                         .node
                         .env
                         .timeout(PREDECESSOR_TIMEOUT, advanced)
-                        .await;
-                    waited.map_err(|_| gap())?;
+                        .await
+                        .map_err(|_| gap())?;
                 }
                 Err(OutOfTurn::Gap) => return Err(gap()),
                 Err(OutOfTurn::Stale) => {

@@ -17,7 +17,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use mainstem_config::TopicConfig;
 use mainstem_env::BoxFuture;
-use mainstem_log::{Ack, Append, AppendTicket};
+use mainstem_log::{Ack, Append, AppendError, AppendTicket, Partition};
 use mainstem_metadata::Topic;
 use mainstem_record::{
     BATCH_HEADER_BYTES, BatchError, BatchHeader, LeaderEpoch, Offset, PartitionId, PartitionIndex,
@@ -111,7 +111,7 @@ pub struct ProduceTicket {
     /// Whether other replicas must have the batch before the acknowledgement.
     replicated: bool,
     /// The rejection of an earlier batch of the same producer that has not been sent again yet.
-    earlier: Option<ErrorCode>,
+    earlier_rejection: Option<ErrorCode>,
     /// A final rejection, while this node confirms that it is still the leader.
     rejection: Option<BoxFuture<'static, ProduceError>>,
 }
@@ -190,6 +190,38 @@ impl ProduceTicket {
             ErrorCode::RequestTimedOut
         }
     }
+
+    /// Converts the log's rejection for the producer. A final rejection by a replicated partition
+    /// is pending until this node has confirmed that it still leads.
+    fn reject(&mut self, error: AppendError, context: &mut Context<'_>) -> Poll<ProduceError> {
+        let name = self.produce_path.node.partition_name(self.partition);
+        let message = format!("partition {name}: {error}");
+        let error = ProduceError::with_message(code_of(&error), message)
+            .with_log_start(&self.produce_path, self.partition);
+
+        if error.code == ErrorCode::OutOfOrderSequenceNumber
+            && let Some(code) = self.earlier_rejection
+        {
+            // This broker has caused the gap in the sequence. After an out-of-order error,
+            // librdkafka would begin a new epoch, in which resent batches are not recognised as
+            // duplicates.
+            return Poll::Ready(code.into());
+        }
+        if error.code.is_retriable()
+            || self.produce_path.partitions.replica_count(self.partition) <= 1
+        {
+            return Poll::Ready(error);
+        }
+
+        let produce_path = self.produce_path.clone();
+        let id = self.partition;
+        let epoch = self.epoch;
+        let mut rejection: BoxFuture<'_, _> =
+            Box::pin(async move { produce_path.confirmed(error, id, epoch).await });
+        let polled = rejection.as_mut().poll(context);
+        self.rejection = Some(rejection);
+        polled
+    }
 }
 
 impl std::fmt::Debug for ProduceTicket {
@@ -209,40 +241,16 @@ impl Future for ProduceTicket {
         if let Some(rejection) = &mut self.rejection {
             return rejection.as_mut().poll(context).map(Err);
         }
+
         let appended = match ready!(Pin::new(&mut self.ticket).poll(context)) {
             Ok(appended) => appended,
-            Err(error) => {
-                let name = self.produce_path.node.partition_name(self.partition);
-                let message = format!("partition {name}: {error}");
-                let error = ProduceError::with_message(code_of(&error), message)
-                    .with_log_start(&self.produce_path, self.partition);
-                if error.code == ErrorCode::OutOfOrderSequenceNumber
-                    && let Some(code) = self.earlier
-                {
-                    // This broker has caused the gap in the sequence. After an out-of-order error,
-                    // librdkafka would begin a new epoch, in which resent batches are not
-                    // recognised as duplicates.
-                    return Poll::Ready(Err(code.into()));
-                }
-                if error.code.is_retriable()
-                    || self.produce_path.partitions.replica_count(self.partition) <= 1
-                {
-                    return Poll::Ready(Err(error));
-                }
-                let produce_path = self.produce_path.clone();
-                let id = self.partition;
-                let epoch = self.epoch;
-                let mut rejection: BoxFuture<'_, _> =
-                    Box::pin(async move { produce_path.confirmed(error, id, epoch).await });
-                let polled = rejection.as_mut().poll(context).map(Err);
-                self.rejection = Some(rejection);
-                return polled;
-            }
+            Err(error) => return self.reject(error, context).map(Err),
         };
         if appended.base_offset < Offset::ZERO {
             // The producer treats this code as a success with an unknown offset.
             return Poll::Ready(Err(ErrorCode::DuplicateSequenceNumber.into()));
         }
+
         Poll::Ready(Ok(Produced {
             base_offset: appended.base_offset,
             log_append_time: appended.log_append_time.unwrap_or(TimestampMs::NONE),
@@ -318,6 +326,7 @@ impl ProducePath {
         })
     }
 
+    /// Validates a batch, converts it to the form that the topic stores, and enqueues it on the log.
     async fn enqueue(
         self: &Arc<Self>,
         topic: &Topic,
@@ -337,17 +346,8 @@ impl ProducePath {
         }
 
         let (batch, summary) = match self.checked_batch(batch, &config).await {
-            // A leader whose machine was paused has an old time, and its producer must try again.
             Err(error) if error.code == ErrorCode::InvalidTimestamp => {
-                let missed_before = self.node.missed_time();
-                Box::pin(self.node.reveal_pauses()).await;
-                if self.node.has_missed_time_since(missed_before) {
-                    return Err(ErrorCode::NotLeaderOrFollower.into());
-                }
-                if self.partitions.replica_count(id) == 1 {
-                    return Err(error);
-                }
-                return Err(Box::pin(self.confirmed(error, id, partition.epoch())).await);
+                return Err(self.reject_timestamp(error, id, &partition).await);
             }
             checked => checked?,
         };
@@ -358,49 +358,63 @@ impl ProducePath {
             batch = Box::pin(self.remarked(&batch, framing)).await?;
         }
 
-        let earlier = sequenced.and_then(|sequenced| self.rejections.before(sequenced));
-        if let Some((sequenced, code)) = sequenced.zip(earlier)
-            && !partition.knows_producer(sequenced.producer())
-        {
-            return Err(code.into());
-        }
+        let earlier_rejection = self.check_earlier_rejection(sequenced, &partition)?;
         if acks == Acks::All {
             self.check_in_sync(id, &config)?;
         }
 
-        let ack = match acks {
-            Acks::None => Ack::None,
-            Acks::Leader => Ack::Written,
-            Acks::All => Ack::Durable,
-        };
-        let header = BatchHeader::parse(&batch)?;
-        let append = if header.attributes.is_transactional() {
-            let verified = verified.ok_or(ErrorCode::TransactionalIdAuthorizationFailed)?;
-            let guard = verified.guard(id, &header)?;
-            // The rejected batch may reuse the sequences of an aborted transaction. The log would
-            // then accept this batch, and librdkafka would take that for the success of both.
-            if let Some(code) = earlier
-                && guard.is_some_and(|guard| !guard.is_open())
-            {
-                return Err(code.into());
-            }
-            Append::TransactionalBatch { batch, guard, ack }
-        } else {
-            Append::Batch { batch, ack }
-        };
-
-        let appended = partition.append(append).await;
-        let ticket = appended
+        let append = append_of(batch, acks, id, verified, earlier_rejection)?;
+        let ticket = partition
+            .append(append)
+            .await
             .map_err(|error| ProduceError::with_message(code_of(&error), error.to_string()))?;
+
         Ok(ProduceTicket {
             ticket,
             epoch: partition.epoch(),
-            earlier,
+            earlier_rejection,
             rejection: None,
             replicated: acks == Acks::All && self.partitions.replica_count(id) > 1,
             produce_path: self.clone(),
             partition: id,
         })
+    }
+
+    /// Returns the rejection of a batch with an invalid timestamp. A leader whose machine was paused
+    /// has an old time, and its producer must try again.
+    async fn reject_timestamp(
+        &self,
+        error: ProduceError,
+        id: PartitionId,
+        partition: &Partition,
+    ) -> ProduceError {
+        let missed_before = self.node.missed_time();
+        Box::pin(self.node.reveal_pauses()).await;
+        if self.node.has_missed_time_since(missed_before) {
+            return ErrorCode::NotLeaderOrFollower.into();
+        }
+
+        if self.partitions.replica_count(id) == 1 {
+            return error;
+        }
+        Box::pin(self.confirmed(error, id, partition.epoch())).await
+    }
+
+    /// Returns the rejection of an earlier batch of the same producer that has not been sent again
+    /// yet. Fails with that rejection if the log has no producer state with which to find the gap.
+    fn check_earlier_rejection(
+        &self,
+        sequenced: Option<SequencedBatch>,
+        partition: &Partition,
+    ) -> Result<Option<ErrorCode>, ErrorCode> {
+        let Some(sequenced) = sequenced else {
+            return Ok(None);
+        };
+
+        match self.rejections.before(sequenced) {
+            Some(code) if !partition.knows_producer(sequenced.producer()) => Err(code),
+            earlier_rejection => Ok(earlier_rejection),
+        }
     }
 
     /// Confirms a final rejection by the log of a partition that this node led in `epoch`. Returns
@@ -515,6 +529,37 @@ impl ProducePath {
         let found = self.validation.run(&self.node.env, work).await;
         Ok(found.ok_or(ErrorCode::NotLeaderOrFollower)??)
     }
+}
+
+/// Returns the log's append for a validated batch. A transactional batch needs `verified`.
+fn append_of(
+    batch: Bytes,
+    acks: Acks,
+    id: PartitionId,
+    verified: Option<&Verified>,
+    earlier_rejection: Option<ErrorCode>,
+) -> Result<Append, ProduceError> {
+    let ack = match acks {
+        Acks::None => Ack::None,
+        Acks::Leader => Ack::Written,
+        Acks::All => Ack::Durable,
+    };
+    let header = BatchHeader::parse(&batch)?;
+    if !header.attributes.is_transactional() {
+        return Ok(Append::Batch { batch, ack });
+    }
+
+    let verified = verified.ok_or(ErrorCode::TransactionalIdAuthorizationFailed)?;
+    let guard = verified.guard(id, &header)?;
+    // The rejected batch may reuse the sequences of an aborted transaction. The log would then
+    // accept this batch, and librdkafka would take that for the success of both.
+    if let Some(code) = earlier_rejection
+        && guard.is_some_and(|guard| !guard.is_open())
+    {
+        return Err(code.into());
+    }
+
+    Ok(Append::TransactionalBatch { batch, guard, ack })
 }
 
 /// Rejects a batch with header fields that only the broker may set, or with inconsistent producer

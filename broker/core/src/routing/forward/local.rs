@@ -24,18 +24,18 @@ use crate::routing::{AccessTicket, FollowUp, Outcome};
 #[derive(Default)]
 pub(super) struct LocalPipeline {
     /// The appends that are retried after any transient failure, oldest first.
-    acknowledged: VecDeque<InFlight>,
+    acknowledged: VecDeque<LocalAppend>,
     /// The QoS 0 publishes, oldest first.
-    at_most_once: VecDeque<InFlight>,
+    at_most_once: VecDeque<LocalAppend>,
     /// The failed appends, which are retried once both lists are empty.
-    retries: Vec<InFlight>,
+    retries: Vec<LocalAppend>,
     next_number: u64,
 }
 
-struct InFlight {
+struct LocalAppend {
     /// The append's place in the order of the queue.
     number: u64,
-    waiting: QueuedAppend,
+    queued: QueuedAppend,
     ticket: AccessTicket,
     follow_up: Option<FollowUp>,
 }
@@ -53,18 +53,18 @@ impl LocalPipeline {
 
     pub(super) fn push(
         &mut self,
-        waiting: QueuedAppend,
+        queued: QueuedAppend,
         ticket: AccessTicket,
         follow_up: Option<FollowUp>,
     ) {
-        let list = if waiting.is_at_most_once() {
+        let list = if queued.is_at_most_once() {
             &mut self.at_most_once
         } else {
             &mut self.acknowledged
         };
-        list.push_back(InFlight {
+        list.push_back(LocalAppend {
             number: self.next_number,
-            waiting,
+            queued,
             ticket,
             follow_up,
         });
@@ -77,7 +77,7 @@ impl LocalPipeline {
         all.extend(self.acknowledged.drain(..));
         all.extend(self.at_most_once.drain(..));
         all.sort_by_key(|append| append.number);
-        all.into_iter().map(|append| append.waiting).collect()
+        all.into_iter().map(|append| append.queued).collect()
     }
 
     pub(super) fn shrink_to_fit(&mut self) {
@@ -86,7 +86,7 @@ impl LocalPipeline {
     }
 
     /// Removes the oldest append of either list, if the log has answered that append.
-    fn next_answered(&mut self, context: &mut Context<'_>) -> Option<(InFlight, Outcome)> {
+    fn next_answered(&mut self, context: &mut Context<'_>) -> Option<(LocalAppend, Outcome)> {
         for list in [&mut self.at_most_once, &mut self.acknowledged] {
             if let Some(first) = list.front_mut()
                 && let Poll::Ready(outcome) = Pin::new(&mut first.ticket).poll(context)
@@ -110,39 +110,48 @@ impl ForwardWorker {
                 self.progressed_at = self.routing.node.env.now();
             }
             next = Poll::Ready(WorkerStep::Go);
-
-            let local = &mut self.local;
-            match outcome.err().filter(AppendError::is_transient) {
-                Some(error) if !append.waiting.is_at_most_once() => {
-                    self.chain.fail(error);
-                    local.retries.push(append);
-                    local.retries.extend(local.acknowledged.drain(..));
-                }
-                Some(error) if append.waiting.is_proven_unwritten(error) => {
-                    self.chain.fail(error);
-                    local.retries.push(append);
-                }
-                // The follow-up of a retained publish may take long, and needs no capacity in the
-                // queue.
-                _ => {
-                    let reply = append.waiting.reply;
-                    self.routing.finish(outcome, append.follow_up, reply);
-                }
-            }
+            self.settle_local(append, outcome);
         }
 
         if self.local.retries.is_empty() || !self.local.is_answered() {
             return next;
         }
+        Poll::Ready(self.requeue_local())
+    }
 
+    /// Answers an append that the log has completed, or keeps the append for a retry.
+    #[inline]
+    fn settle_local(&mut self, append: LocalAppend, outcome: Outcome) {
+        let local = &mut self.local;
+        match outcome.err().filter(AppendError::is_transient) {
+            Some(error) if !append.queued.is_at_most_once() => {
+                self.chain.fail(error);
+                local.retries.push(append);
+                local.retries.extend(local.acknowledged.drain(..));
+            }
+            Some(error) if append.queued.is_proven_unwritten(error) => {
+                self.chain.fail(error);
+                local.retries.push(append);
+            }
+            // The follow-up of a retained publish may take long, and needs no capacity in the
+            // queue.
+            _ => {
+                let reply = append.queued.reply;
+                self.routing.finish(outcome, append.follow_up, reply);
+            }
+        }
+    }
+
+    /// Returns the failed appends to the front of the queue. No other append may be in flight.
+    fn requeue_local(&mut self) -> WorkerStep {
         let retries = self.local.abandon();
         let count = retries.len();
-        for waiting in retries.into_iter().rev() {
-            self.queue.push_front(waiting);
+        for queued in retries.into_iter().rev() {
+            self.queue.push_front(queued);
         }
         self.mark_retry(count);
 
         let error = self.chain.failure().unwrap_or(AppendError::NotLeader);
-        Poll::Ready(self.failed(error))
+        self.after_transient_failure(error)
     }
 }

@@ -51,16 +51,16 @@ pub struct Forwarder {
     /// Notified when the inbox is no longer empty.
     arrived: Notify,
     /// The free capacity for unanswered appends, in bytes.
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
     env: Env,
 }
 
 /// The appends that the worker has not taken yet.
 #[derive(Default)]
 struct Inbox {
-    waiting: VecDeque<QueuedAppend>,
+    appends: VecDeque<QueuedAppend>,
     /// The time and the error of the last failure of the whole queue.
-    given_up: Option<(Duration, AppendError)>,
+    last_failure: Option<(Duration, AppendError)>,
     /// True once the worker has ended.
     is_closed: bool,
 }
@@ -72,7 +72,7 @@ struct QueuedAppend {
     chain: Option<AppendChain>,
     reply: oneshot::Sender<Outcome>,
     /// The append's share of the queue's capacity, held until the append is answered.
-    _room: OwnedSemaphorePermit,
+    _capacity: OwnedSemaphorePermit,
 }
 
 // === impl Forwarder ===
@@ -83,7 +83,7 @@ impl Forwarder {
             id,
             inbox: Mutex::default(),
             arrived: Notify::new(),
-            room: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
+            capacity: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
             env: routing.node.env.clone(),
         });
         let worker = ForwardWorker::new(routing.clone(), forwarder.clone());
@@ -97,13 +97,13 @@ impl Forwarder {
 
     /// Whether any append is unanswered.
     pub(crate) fn is_busy(&self) -> bool {
-        self.room.available_permits() < WAITING_BYTES_MAX
+        self.capacity.available_permits() < WAITING_BYTES_MAX
     }
 
     /// Waits until all queued appends are answered. Later appends wait meanwhile.
     pub(crate) async fn drain(&self) {
         let all = u32::try_from(WAITING_BYTES_MAX).unwrap_or(u32::MAX);
-        drop(self.room.acquire_many(all).await);
+        drop(self.capacity.acquire_many(all).await);
     }
 
     /// Enqueues `item`, and returns a receiver for the outcome. Waits while the queue is full.
@@ -113,38 +113,23 @@ impl Forwarder {
         chain: Option<AppendChain>,
     ) -> Result<oneshot::Receiver<Outcome>, AppendError> {
         let began = self.env.now();
-        let room = self
-            .room
+        let capacity = self
+            .capacity
             .clone()
             .acquire_many_owned(cost(&item))
             .await
             .map_err(|_| AppendError::NotLeader)?;
 
-        let calm = match &item.payload {
-            Payload::Record { .. } | Payload::Burst { .. } => REJECT_AFTER_FAILURE,
-            // An internal topic needs no pause, because the writer of a failed record starts again.
-            Payload::Records(_) => Duration::ZERO,
-        };
         let (reply, receiver) = oneshot::channel();
         let mut inbox = self.inbox.lock();
-        if inbox.is_closed {
-            return Err(AppendError::NotLeader);
-        }
-        // Earlier appends in the queue have just failed, and may have come from the same client.
-        if let Some((_, error)) = inbox.given_up.filter(|(at, _)| began < *at + calm) {
-            return Err(error);
-        }
-        // The writer has not seen the chain's failure yet, however old the failure is.
-        if let Some(error) = chain.as_ref().and_then(AppendChain::failure) {
-            return Err(error);
-        }
+        inbox.check_accepts(&item, chain.as_ref(), began)?;
 
-        let is_first = inbox.waiting.is_empty();
-        inbox.waiting.push_back(QueuedAppend {
+        let is_first = inbox.appends.is_empty();
+        inbox.appends.push_back(QueuedAppend {
             item,
             chain,
             reply,
-            _room: room,
+            _capacity: capacity,
         });
         drop(inbox);
 
@@ -167,6 +152,42 @@ fn cost(item: &Item) -> u32 {
 impl std::fmt::Debug for Forwarder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Forwarder").field(&self.id).finish()
+    }
+}
+
+// === impl Inbox ===
+
+impl Inbox {
+    /// Rejects an append if the worker has ended, or if the append could overtake the retry of a
+    /// failed append. `began` is the time at which the append began to wait for capacity.
+    fn check_accepts(
+        &self,
+        item: &Item,
+        chain: Option<&AppendChain>,
+        began: Duration,
+    ) -> Result<(), AppendError> {
+        if self.is_closed {
+            return Err(AppendError::NotLeader);
+        }
+
+        // Earlier appends in the queue have just failed, and may have come from the same client.
+        if let Some((failed_at, error)) = self.last_failure {
+            let rejects_for = match &item.payload {
+                Payload::Record { .. } | Payload::Burst { .. } => REJECT_AFTER_FAILURE,
+                // An internal topic needs no pause, because the writer of a failed record starts
+                // again.
+                Payload::Records(_) => Duration::ZERO,
+            };
+            if began < failed_at + rejects_for {
+                return Err(error);
+            }
+        }
+
+        // The writer has not seen the chain's failure yet, however old the failure is.
+        match chain.and_then(AppendChain::failure) {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 }
 

@@ -51,7 +51,7 @@ type Response = Result<Bytes, CallError>;
 /// The batches in flight, all to one leader, oldest first.
 #[derive(Default)]
 pub(super) struct OutgoingPipeline {
-    calls: VecDeque<Call>,
+    calls: VecDeque<BatchCall>,
     /// The appends of answered batches that are retried once the remaining `calls` are answered.
     retries: Vec<QueuedAppend>,
     /// The round-trip time of the last answered batch.
@@ -59,7 +59,7 @@ pub(super) struct OutgoingPipeline {
 }
 
 /// One batch in flight.
-struct Call {
+struct BatchCall {
     leader: BrokerId,
     number: u64,
     sent_at: Duration,
@@ -132,19 +132,19 @@ impl ForwardWorker {
     /// Sends another batch behind the batches in flight, if the spacing and the call limits allow.
     pub(super) fn extend_pipeline(&mut self) -> WorkerStep {
         let routing = self.routing.clone();
-        let (Some(access), Some(last)) = (routing.access(), self.pipeline.calls.back()) else {
+        let (Some(access), Some(last)) = (routing.access(), self.remote.calls.back()) else {
             return WorkerStep::End;
         };
 
         let ends_delay =
-            self.pipeline.may_be_delayed() && !self.queue.iter().all(QueuedAppend::is_unhurried);
+            self.remote.may_be_delayed() && !self.queue.iter().all(QueuedAppend::is_unhurried);
         let calls_max = if ends_delay { CALLS_MAX + 1 } else { CALLS_MAX };
-        if self.pipeline.calls.len() >= calls_max as usize || !self.pipeline.retries.is_empty() {
+        if self.remote.calls.len() >= calls_max as usize || !self.remote.retries.is_empty() {
             return WorkerStep::Wait(None);
         }
 
         let leader = last.leader;
-        let due = last.sent_at + self.pipeline.spacing();
+        let due = last.sent_at + self.remote.spacing();
         let early = due.saturating_sub(routing.node.env.now());
         if !early.is_zero() && !ends_delay {
             return WorkerStep::Wait(Some(early));
@@ -168,7 +168,7 @@ impl ForwardWorker {
     /// former leader soon says which of them it has stored.
     pub(super) fn leave_replaced_leader(&mut self) -> WorkerStep {
         let image = self.routing.node.image();
-        let is_replaced = |call: &Call| {
+        let is_replaced = |call: &BatchCall| {
             let open = image
                 .partition(self.forwarder.id)
                 .and_then(|record| record.active());
@@ -176,7 +176,7 @@ impl ForwardWorker {
             open.is_some_and(|open| open.leader != call.leader)
                 && former.is_none_or(|former| former.fenced || former.has_fault())
         };
-        if self.pipeline.calls.front().is_some_and(is_replaced) {
+        if self.remote.calls.front().is_some_and(is_replaced) {
             self.requeue(VecDeque::new(), Some(AppendError::NotLeader));
         }
         WorkerStep::Go
@@ -186,42 +186,32 @@ impl ForwardWorker {
         matches!(self.routing.leader(self.forwarder.id), Leader::At(current) if current == leader)
     }
 
+    /// Sends the front of the queue to `leader` as one batch. `credit` is held until the response.
     fn send(
         &mut self,
         access: &Access,
         leader: BrokerId,
         credit: OwnedSemaphorePermit,
     ) -> WorkerStep {
-        let mut bytes = 0;
-        let fitting = self.queue.iter().take(ITEMS_MAX).take_while(|waiting| {
-            let has_room = bytes < BATCH_BYTES_MAX;
-            bytes += waiting.item.size_bytes();
-            has_room
-        });
-        let count = fitting.count();
-        let appends: Vec<_> = self.queue.drain(..count).collect();
-
-        let quiet = appends.iter().filter(|waiting| waiting.is_unhurried());
+        let appends = self.take_batch();
+        let quiet = appends.iter().filter(|queued| queued.is_unhurried());
         self.routing.rounds.count(leader, quiet.count());
 
         let position = BatchPosition {
             incarnation: self.routing.node.me().incarnation,
             number: access.next_number(),
-            predecessor: self.pipeline.calls.back().map(|call| call.number),
+            predecessor: self.remote.calls.back().map(|call| call.number),
         };
-        let items = appends.iter().map(|waiting| &waiting.item);
-        let body = encode_batch(self.forwarder.id, position, items);
-        // The copy counts as input, like the publishes. In the share for forwarded appends, it would
-        // keep this node from serving the leader that it waits for.
-        let body = charged(&self.routing.node.env, MemoryKind::Input, body);
+        let body = self.encode_call(position, &appends);
 
         let peers = access.peers.clone();
         let response: BoxFuture<'static, Response> = Box::pin(async move {
             let _credit = credit;
-            let call = peers.call(leader, Service::PRODUCE, body, CALL_TIMEOUT);
-            call.await
+            peers
+                .call(leader, Service::PRODUCE, body, CALL_TIMEOUT)
+                .await
         });
-        self.pipeline.calls.push_back(Call {
+        self.remote.calls.push_back(BatchCall {
             leader,
             number: position.number,
             sent_at: self.routing.node.env.now(),
@@ -229,12 +219,37 @@ impl ForwardWorker {
             response: maybe_done(response),
         });
 
-        WorkerStep::Wait((!self.queue.is_empty()).then(|| self.pipeline.spacing()))
+        WorkerStep::Wait((!self.queue.is_empty()).then(|| self.remote.spacing()))
+    }
+
+    /// Removes as many appends from the front of the queue as fit into one batch.
+    fn take_batch(&mut self) -> Vec<QueuedAppend> {
+        let mut bytes = 0;
+        let count = self
+            .queue
+            .iter()
+            .take(ITEMS_MAX)
+            .take_while(|queued| {
+                let has_room = bytes < BATCH_BYTES_MAX;
+                bytes += queued.item.size_bytes();
+                has_room
+            })
+            .count();
+        self.queue.drain(..count).collect()
+    }
+
+    /// Encodes the body of a call, and charges it to the node's memory budget.
+    fn encode_call(&self, position: BatchPosition, appends: &[QueuedAppend]) -> Bytes {
+        let items = appends.iter().map(|queued| &queued.item);
+        let body = encode_batch(self.forwarder.id, position, items);
+        // The copy counts as input, like the publishes. In the share for forwarded appends, it would
+        // keep this node from serving the leader that it waits for.
+        charged(&self.routing.node.env, MemoryKind::Input, body)
     }
 
     /// Polls all calls, and settles the oldest call once the response has arrived.
     pub(super) fn poll_responses(&mut self, context: &mut Context<'_>) -> Poll<WorkerStep> {
-        let calls = &mut self.pipeline.calls;
+        let calls = &mut self.remote.calls;
         for call in calls.iter_mut() {
             let _ = Pin::new(&mut call.response).poll(context);
         }
@@ -252,70 +267,82 @@ impl ForwardWorker {
 
     /// Answers the appends of a call. From the first append that must be retried, only QoS 0
     /// publishes are answered.
-    fn settle(&mut self, call: Call, body: &[u8]) -> WorkerStep {
+    fn settle(&mut self, call: BatchCall, body: &[u8]) -> WorkerStep {
         let mut appends = VecDeque::from(call.appends);
         let Some(outcomes) = decode_outcomes(body).filter(|all| all.len() == appends.len()) else {
-            tracing::error!(
-                leader = %call.leader,
-                partition = %self.routing.node.partition_name(self.forwarder.id),
-                "malformed response to forwarded appends; retrying"
-            );
-            self.requeue(appends, Some(AppendError::NotLeader));
-            return WorkerStep::Pause;
+            return self.retry_after_malformed_response(call.leader, appends);
         };
 
         let now = self.routing.node.env.now();
-        self.pipeline.round_trip = now.saturating_sub(call.sent_at);
+        self.remote.round_trip = now.saturating_sub(call.sent_at);
         if appends.iter().all(QueuedAppend::is_unhurried) {
             self.routing.rounds.answered();
         }
 
         for outcome in outcomes {
-            let Some(waiting) = appends.pop_front() else {
+            let Some(queued) = appends.pop_front() else {
                 break;
             };
-            let retries = &mut self.pipeline.retries;
+
+            let retries = &mut self.remote.retries;
             match outcome.err().filter(AppendError::is_transient) {
                 // A former leader answers `NotLeader` to a retained publish whose entry it could not
                 // store, and may have stored the appends after it. `Removed` proves nothing for this
                 // append, but does for the QoS 0 publishes after it.
                 Some(AppendError::NotLeader | AppendError::Removed)
-                    if !waiting.is_at_most_once() =>
+                    if !queued.is_at_most_once() =>
                 {
-                    retries.push(waiting)
+                    retries.push(queued)
                 }
                 Some(error) => {
-                    let unknown = (!waiting.is_proven_unwritten(error)).then_some(error);
-                    appends.push_front(waiting);
+                    let unknown = (!queued.is_proven_unwritten(error)).then_some(error);
+                    appends.push_front(queued);
                     self.requeue(appends, unknown);
-                    return self.failed(error);
+                    return self.after_transient_failure(error);
                 }
-                None if !retries.is_empty() && !waiting.is_at_most_once() => retries.push(waiting),
+                None if !retries.is_empty() && !queued.is_at_most_once() => retries.push(queued),
                 None => {
-                    waiting.answer(outcome);
+                    queued.answer(outcome);
                     self.progressed_at = now;
                 }
             }
         }
 
-        if self.pipeline.retries.is_empty() || self.pipeline.has_at_most_once() {
+        if self.remote.retries.is_empty() || self.remote.has_at_most_once() {
             return WorkerStep::Go;
         }
         self.requeue(appends, Some(AppendError::NotLeader));
         WorkerStep::Pause
     }
 
-    fn call_failed(&mut self, call: Call, error: &CallError) -> WorkerStep {
+    fn retry_after_malformed_response(
+        &mut self,
+        leader: BrokerId,
+        appends: VecDeque<QueuedAppend>,
+    ) -> WorkerStep {
+        tracing::error!(
+            %leader,
+            partition = %self.routing.node.partition_name(self.forwarder.id),
+            "malformed response to forwarded appends; retrying"
+        );
+        self.requeue(appends, Some(AppendError::NotLeader));
+        WorkerStep::Pause
+    }
+
+    /// Retries the appends of a call that has no response.
+    fn call_failed(&mut self, call: BatchCall, error: &CallError) -> WorkerStep {
         tracing::debug!(
             leader = %call.leader,
             partition = %self.routing.node.partition_name(self.forwarder.id),
             %error,
             "failed to forward appends; retrying"
         );
+
         // If this batch was not enqueued, the leader enqueues no later batch of the pipeline
         // either.
         let unknown = error.is_outcome_unknown().then_some(AppendError::NotLeader);
         self.requeue(call.appends.into(), unknown);
+
         match error {
             CallError::Closed => WorkerStep::End,
             CallError::Busy => {
@@ -332,15 +359,17 @@ impl ForwardWorker {
     /// fail with that error, because their guarantee is at most once.
     fn requeue(&mut self, first: VecDeque<QueuedAppend>, unknown: Option<AppendError>) {
         let behind = self.queue.len();
-        let earlier = std::mem::take(&mut self.pipeline.retries);
+        let earlier = std::mem::take(&mut self.remote.retries);
         let may_be_stored = unknown.is_some() || !earlier.is_empty();
+
         let answered = earlier.into_iter().chain(first);
-        for waiting in answered.chain(self.pipeline.abandon()).rev() {
-            match (waiting.item.ack, unknown) {
-                (Ack::None, Some(error)) => waiting.answer(Err(error)),
-                _ => self.queue.push_front(waiting),
+        for queued in answered.chain(self.remote.abandon()).rev() {
+            match (queued.item.ack, unknown) {
+                (Ack::None, Some(error)) => queued.answer(Err(error)),
+                _ => self.queue.push_front(queued),
             }
         }
+
         if may_be_stored {
             let count = self.queue.len() - behind;
             self.mark_retry(count);

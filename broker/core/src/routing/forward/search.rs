@@ -71,12 +71,17 @@ impl ForwardWorker {
     pub(super) async fn answer_stored(&mut self) -> Option<()> {
         let routing = self.routing.clone();
         let id = self.forwarder.id;
-        let doubts = self.queue.iter().filter_map(QueuedAppend::in_doubt);
-        let oldest_ms = doubts.map(|(_, doubt)| doubt.since.0).min();
+        let oldest_ms = self
+            .queue
+            .iter()
+            .filter_map(QueuedAppend::in_doubt)
+            .map(|(_, doubt)| doubt.since.0)
+            .min();
         let Some(oldest_ms) = oldest_ms else {
             self.has_doubts = false;
             return Some(());
         };
+
         let since = TimestampMs(oldest_ms.saturating_sub(CLOCK_SKEW_MS));
         let evicted = routing.evicted_qos2(id, since).await?;
         self.note_found(&[], evicted.start);
@@ -87,6 +92,7 @@ impl ForwardWorker {
             let (found, next) = appender.read_qos2(id, from).await?;
             self.note_found(&found, next);
         }
+
         self.has_doubts = false;
         Some(())
     }
@@ -103,14 +109,14 @@ impl ForwardWorker {
         // lower epoch.
         let key = |id: &Qos2Id| (id.session, id.sequence);
         let found: HashSet<_> = found.iter().map(key).collect();
-        for mut waiting in std::mem::take(&mut self.queue) {
-            match waiting.in_doubt() {
-                Some((id, _)) if found.contains(&key(&id)) => waiting.answer(Ok(FOUND)),
+        for mut queued in std::mem::take(&mut self.queue) {
+            match queued.in_doubt() {
+                Some((id, _)) if found.contains(&key(&id)) => queued.answer(Ok(FOUND)),
                 _ => {
-                    if let Some(doubt) = &mut waiting.item.doubt {
+                    if let Some(doubt) = &mut queued.item.doubt {
                         doubt.searched_to = doubt.searched_to.max(next);
                     }
-                    self.queue.push_back(waiting);
+                    self.queue.push_back(queued);
                 }
             }
         }

@@ -33,7 +33,7 @@ pub(super) struct ForwardWorker {
     pub(super) local: LocalPipeline,
     pub(super) chain: AppendChain,
     /// The batches in flight to another node. Either this pipeline or `local` is empty.
-    pub(super) pipeline: OutgoingPipeline,
+    pub(super) remote: OutgoingPipeline,
     /// The time at which an append was last answered, or arrived at an empty queue.
     pub(super) progressed_at: Duration,
     /// The time that the node had missed when an append last arrived at an empty queue.
@@ -66,7 +66,7 @@ impl ForwardWorker {
             queue: VecDeque::new(),
             local: LocalPipeline::default(),
             chain: AppendChain::default(),
-            pipeline: OutgoingPipeline::default(),
+            remote: OutgoingPipeline::default(),
             progressed_at: Duration::ZERO,
             missed_before: Duration::ZERO,
             sheds_until: None,
@@ -78,7 +78,7 @@ impl ForwardWorker {
         let routing = self.routing.clone();
         let forwarder = self.forwarder.clone();
         let mut stopped = pin!(routing.node.stop.cancelled());
-        let mut check = routing.node.env.sleep(CHECK_INTERVAL);
+        let mut housekeeping = routing.node.env.sleep(CHECK_INTERVAL);
         let mut leader_check = routing.node.env.sleep_until_tick(LEADER_CHECK_INTERVAL);
 
         let mut next = WorkerStep::Go;
@@ -92,8 +92,8 @@ impl ForwardWorker {
                             None => pending().await,
                         }
                     };
-                    let has_calls = !self.pipeline.is_empty();
-                    let takes_appends = self.queue.is_empty() || self.pipeline.may_be_delayed();
+                    let has_calls = !self.remote.is_empty();
+                    let takes_appends = self.queue.is_empty() || self.remote.may_be_delayed();
                     tokio::select! {
                         biased;
                         () = &mut stopped, if !has_calls => WorkerStep::End,
@@ -104,15 +104,15 @@ impl ForwardWorker {
                             leader_check = routing.node.env.sleep_until_tick(LEADER_CHECK_INTERVAL);
                             self.leave_replaced_leader()
                         }
-                        () = &mut check => {
-                            check = routing.node.env.sleep(CHECK_INTERVAL);
-                            self.check()
+                        () = &mut housekeeping => {
+                            housekeeping = routing.node.env.sleep(CHECK_INTERVAL);
+                            self.end_or_shrink()
                         }
                     }
                 }
                 WorkerStep::Pause => {
                     self.shed_unverifiable();
-                    self.give_up_if_late();
+                    self.fail_all_if_late();
                     tokio::select! {
                         biased;
                         () = &mut stopped => WorkerStep::End,
@@ -126,7 +126,7 @@ impl ForwardWorker {
         if let Some(access) = routing.access() {
             access.forwarders.remove(&forwarder.id);
         }
-        self.give_up(AppendError::NotLeader);
+        self.fail_all(AppendError::NotLeader);
     }
 
     /// Waits before a retry. Fails the appends if the node has missed time since they arrived: a
@@ -135,25 +135,28 @@ impl ForwardWorker {
         let env = &self.routing.node.env;
         env.sleep(PAUSE).await;
         env.clocks_compared().await;
-        if self.has_old_times() && !self.is_empty() {
-            self.give_up(AppendError::NotLeader);
+        if self.has_missed_time() && !self.is_empty() {
+            self.fail_all(AppendError::NotLeader);
         }
     }
 
-    fn has_old_times(&self) -> bool {
+    /// Whether the node has missed time since an append last arrived at an empty queue.
+    fn has_missed_time(&self) -> bool {
         self.routing.node.has_missed_time_since(self.missed_before)
     }
 
     fn is_empty(&self) -> bool {
-        self.queue.is_empty() && self.local.is_empty() && self.pipeline.is_empty()
+        self.queue.is_empty() && self.local.is_empty() && self.remote.is_empty()
     }
 
-    fn check(&mut self) -> WorkerStep {
+    /// Ends the worker if the queue is empty and the partition is gone. Otherwise frees spare memory.
+    fn end_or_shrink(&mut self) -> WorkerStep {
         self.take_inbox();
         if self.is_empty() && matches!(self.routing.leader(self.forwarder.id), Leader::Unknown) {
             return WorkerStep::End;
         }
-        self.forwarder.inbox.lock().waiting.shrink_to_fit();
+
+        self.forwarder.inbox.lock().appends.shrink_to_fit();
         self.queue.shrink_to_fit();
         self.local.shrink_to_fit();
         WorkerStep::Go
@@ -163,15 +166,17 @@ impl ForwardWorker {
     pub(super) fn take_inbox(&mut self) {
         let was_empty = self.is_empty();
         let mut inbox = self.forwarder.inbox.lock();
-        if inbox.waiting.is_empty() {
+        if inbox.appends.is_empty() {
             return;
         }
+
         if self.queue.is_empty() {
-            std::mem::swap(&mut self.queue, &mut inbox.waiting)
+            std::mem::swap(&mut self.queue, &mut inbox.appends)
         } else {
-            self.queue.append(&mut inbox.waiting)
+            self.queue.append(&mut inbox.appends)
         }
         drop(inbox);
+
         if was_empty {
             self.missed_before = self.routing.node.missed_time();
             self.progressed_at = self.routing.node.env.now();
@@ -187,29 +192,24 @@ impl ForwardWorker {
         if self.queue.is_empty() {
             return WorkerStep::Wait(None);
         }
-        if !self.pipeline.is_empty() {
+        if !self.remote.is_empty() {
             return self.extend_pipeline();
         }
 
         if self.local.is_empty() && self.chain.failure().is_some() {
             self.chain = AppendChain::default();
         }
-        if self.has_doubts && !matches!(self.routing.leader(self.forwarder.id), Leader::Unknown) {
-            let stop = self.routing.node.stop.clone();
-            let searched = stop.run_until_cancelled(Box::pin(self.answer_stored()));
-            if searched.await.flatten().is_none() {
-                return WorkerStep::Pause;
-            }
-            if self.queue.is_empty() {
-                return WorkerStep::Go;
-            }
+        if self.has_doubts
+            && let Some(next) = self.resolve_doubts().await
+        {
+            return next;
         }
 
         match self.routing.leader(self.forwarder.id) {
             Leader::Here(_) if self.chain.failure().is_none() => self.enqueue_locally().await,
             // The appends in flight may need a retry, which must precede the queued appends.
             _ if !self.local.is_empty() => {
-                self.give_up_if_late();
+                self.fail_all_if_late();
                 WorkerStep::Wait(Some(PAUSE))
             }
             Leader::At(leader) => self.start_pipeline(leader).await,
@@ -218,6 +218,28 @@ impl ForwardWorker {
         }
     }
 
+    /// Answers the retried QoS 2 publishes that are already stored. Returns `None` if the dispatch
+    /// can continue.
+    async fn resolve_doubts(&mut self) -> Option<WorkerStep> {
+        if matches!(self.routing.leader(self.forwarder.id), Leader::Unknown) {
+            return None;
+        }
+
+        let stop = self.routing.node.stop.clone();
+        let searched = stop
+            .run_until_cancelled(Box::pin(self.answer_stored()))
+            .await;
+        if searched.flatten().is_none() {
+            return Some(WorkerStep::Pause);
+        }
+        if self.queue.is_empty() {
+            return Some(WorkerStep::Go);
+        }
+
+        None
+    }
+
+    /// Enqueues all queued appends on this node's log.
     async fn enqueue_locally(&mut self) -> WorkerStep {
         let Some(appender) = self.routing.appender() else {
             return WorkerStep::Pause;
@@ -226,18 +248,24 @@ impl ForwardWorker {
         let node = &self.routing.node;
         if node.commits_alone(self.forwarder.id) {
             Box::pin(node.reveal_pauses()).await;
-            if self.has_old_times() {
+            if self.has_missed_time() {
                 return WorkerStep::Pause;
             }
         }
 
-        let quiet = self.queue.iter().filter(|waiting| waiting.is_unhurried());
+        let quiet = self.queue.iter().filter(|queued| queued.is_unhurried());
         self.routing.rounds.count(node.me().broker, quiet.count());
-        let items: Vec<_> = self.queue.iter().map(|waiting| &waiting.item).collect();
+        let items: Vec<_> = self.queue.iter().map(|queued| &queued.item).collect();
         let appends = appender
             .enqueue(self.forwarder.id, &items, &self.chain)
             .await;
 
+        self.track_enqueued(appends)
+    }
+
+    /// Moves the appends that the log has taken from the queue to the local pipeline, and answers
+    /// those that it has rejected permanently. The queue keeps all from the first transient failure on.
+    fn track_enqueued(&mut self, appends: Vec<Enqueued>) -> WorkerStep {
         for append in appends {
             if append.is_to_be_retried() {
                 if !matches!(append.ticket, Err(AppendError::NotLeaderUnwritten)) {
@@ -245,13 +273,14 @@ impl ForwardWorker {
                 }
                 return WorkerStep::Pause;
             }
-            let Some(waiting) = self.queue.pop_front() else {
+
+            let Some(queued) = self.queue.pop_front() else {
                 break;
             };
             let Enqueued { ticket, follow_up } = append;
             match ticket {
-                Err(error) => waiting.answer(Err(error)),
-                Ok(ticket) => self.local.push(waiting, ticket, follow_up),
+                Err(error) => queued.answer(Err(error)),
+                Ok(ticket) => self.local.push(queued, ticket, follow_up),
             }
         }
 
@@ -260,28 +289,28 @@ impl ForwardWorker {
 
     /// Answers the completed appends in flight.
     fn poll_outcomes(&mut self, context: &mut Context<'_>) -> Poll<WorkerStep> {
-        if !self.pipeline.is_empty() {
+        if !self.remote.is_empty() {
             return self.poll_responses(context);
         }
         self.poll_tickets(context)
     }
 
     /// Handles a transient `error` of the first append. All appends are already back in the queue.
-    pub(super) fn failed(&mut self, error: AppendError) -> WorkerStep {
+    pub(super) fn after_transient_failure(&mut self, error: AppendError) -> WorkerStep {
         // A disk can stay full for long. Clients get the error at once, and hold their publishes
         // back.
         if error == AppendError::NoSpace {
-            self.give_up(error);
+            self.fail_all(error);
         }
         WorkerStep::Pause
     }
 
     /// Fails the unacknowledged appends, which do not wait for a log that accepts no appends.
     fn shed_unacknowledged(&mut self) {
-        for waiting in std::mem::take(&mut self.queue) {
-            match waiting.item.ack {
-                Ack::None => waiting.answer(Err(AppendError::NotLeader)),
-                _ => self.queue.push_back(waiting),
+        for queued in std::mem::take(&mut self.queue) {
+            match queued.item.ack {
+                Ack::None => queued.answer(Err(AppendError::NotLeader)),
+                _ => self.queue.push_back(queued),
             }
         }
     }
@@ -293,20 +322,20 @@ impl ForwardWorker {
             return;
         };
         let now = self.routing.node.env.now();
-        for waiting in std::mem::take(&mut self.queue) {
-            let failure = waiting.chain.as_ref().and_then(AppendChain::failure);
+        for queued in std::mem::take(&mut self.queue) {
+            let failure = queued.chain.as_ref().and_then(AppendChain::failure);
             let is_behind_one = self.sheds_until.is_some() && failure.is_some();
-            if is_behind_one || appender.is_unverifiable(&waiting.item) {
+            if is_behind_one || appender.is_unverifiable(&queued.item) {
                 self.sheds_until = Some(now + RETRY_LIMIT);
-                waiting.answer(Err(AppendError::NotLeader));
+                queued.answer(Err(AppendError::NotLeader));
             } else {
-                self.queue.push_back(waiting);
+                self.queue.push_back(queued);
             }
         }
         self.sheds_until.take_if(|until| *until <= now);
     }
 
-    fn give_up_if_late(&mut self) {
+    fn fail_all_if_late(&mut self) {
         let waited = self
             .routing
             .node
@@ -314,21 +343,25 @@ impl ForwardWorker {
             .now()
             .saturating_sub(self.progressed_at);
         if waited >= RETRY_LIMIT && !self.is_empty() {
-            self.give_up(AppendError::NotLeader);
+            self.fail_all(AppendError::NotLeader);
         }
     }
 
     /// Fails all appends. Later appends may come from the same client as the first, and must not be
     /// stored before that client's retry.
-    fn give_up(&mut self, error: AppendError) {
+    fn fail_all(&mut self, error: AppendError) {
         // The lock is held until the chains of all failed appends are broken.
         let mut inbox = self.forwarder.inbox.lock();
-        inbox.given_up = Some((self.routing.node.env.now(), error));
-        let untaken = std::mem::take(&mut inbox.waiting);
-        let in_flight = self.local.abandon().into_iter();
-        let all = in_flight.chain(self.pipeline.abandon());
-        for waiting in all.chain(self.queue.drain(..)).chain(untaken) {
-            waiting.answer(Err(error));
+        inbox.last_failure = Some((self.routing.node.env.now(), error));
+        let untaken = std::mem::take(&mut inbox.appends);
+
+        let in_flight = self
+            .local
+            .abandon()
+            .into_iter()
+            .chain(self.remote.abandon());
+        for queued in in_flight.chain(self.queue.drain(..)).chain(untaken) {
+            queued.answer(Err(error));
         }
     }
 }
@@ -338,6 +371,6 @@ impl Drop for ForwardWorker {
     fn drop(&mut self) {
         let mut inbox = self.forwarder.inbox.lock();
         inbox.is_closed = true;
-        inbox.waiting.clear();
+        inbox.appends.clear();
     }
 }
