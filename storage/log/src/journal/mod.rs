@@ -228,6 +228,20 @@ impl Journal {
     /// synced. [`WriteThread::Shard`] blocks until the write is over. In both cases [`Journal::done`]
     /// returns the result.
     pub(crate) fn write(&mut self, round: Round, by: WriteThread, now: Duration) {
+        let (write, in_flight) = self.prepare_write(round, now);
+        match by {
+            WriteThread::Shard => write.run(&*self.file),
+            WriteThread::Worker => {
+                // The channel has room, since the previous write is over. If the worker is gone,
+                // the process is ending, and `done` never completes.
+                let _ = self.worker.try_send(write);
+            }
+        }
+        self.writing = Some(in_flight);
+    }
+
+    /// Splits a round into the record for the writing thread, and the state that awaits the result.
+    fn prepare_write(&self, round: Round, now: Duration) -> (Write, WriteInFlight) {
         let Round {
             jobs,
             notes,
@@ -266,14 +280,6 @@ impl Journal {
             syncs,
             reply,
         };
-        match by {
-            WriteThread::Shard => write.run(&*self.file),
-            WriteThread::Worker => {
-                // The channel has room, since the previous write is over. If the worker is gone,
-                // the process is ending, and `done` never completes.
-                let _ = self.worker.try_send(write);
-            }
-        }
 
         let round = RoundDone {
             marks,
@@ -281,13 +287,14 @@ impl Journal {
             bytes,
             result: Ok(()),
         };
-        self.writing = Some(WriteInFlight {
+        let in_flight = WriteInFlight {
             done,
             round,
             sequence: place.sequence,
             trim,
             syncs,
-        });
+        };
+        (write, in_flight)
     }
 
     /// Waits for the record that is being written. Never completes if there is none.
@@ -304,6 +311,7 @@ impl Journal {
         let Some(writing) = self.writing.take() else {
             return std::future::pending().await;
         };
+
         if result.is_ok() && writing.syncs {
             self.ring.synced(writing.sequence, writing.trim);
         }

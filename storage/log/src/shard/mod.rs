@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::{
     cache_lease::{CacheKind, CacheLease},
     directory::{paths, space::SpaceGuard},
-    error::{LogError, PartitionError},
+    error::{AppendError, LogError, PartitionError},
     event::{LogEvent, ShardFailure},
     journal::{ENTRY_PAYLOAD_BYTES_MAX, Journal},
     metrics::Metrics,
@@ -49,7 +49,7 @@ use crate::{
     },
     shard::{
         acks::Acks,
-        inbox::{Control, FailureReports, Health, HighWatermarkUpdates, Message},
+        inbox::{AppendMessage, Control, FailureReports, Health, HighWatermarkUpdates, Message},
         syncer::SyncQueue,
         writer::{Staged, Writer},
     },
@@ -59,7 +59,7 @@ use deferral::Deferral;
 use rounds::{Completion, IntervalTimers, Linger, Rounds};
 
 /// The most messages that are taken from the inbox at once.
-const DRAIN_MESSAGES_MAX: usize = 4096;
+const TURN_MESSAGES_MAX: usize = 4096;
 
 /// The bytes of inline writes after which the shard yields to other tasks.
 const YIELD_BYTES: usize = 4 << 20;
@@ -70,9 +70,9 @@ const POINT_BYTES_MAX: usize = 32 << 20;
 /// The most bytes of batches that a shard retains for the journal. Beyond this, partitions are
 /// synced in place. Producers that do not wait for durability are not slowed by the disk, and must
 /// not fill the memory.
-const KEPT_BYTES_MAX: usize = 16 << 20;
+const JOURNAL_BATCH_BYTES_MAX: usize = 16 << 20;
 /// All shards together retain at most the node's memory budget divided by this number.
-const KEPT_PART: usize = 16;
+const JOURNAL_BATCH_PART: usize = 16;
 
 /// The state that the writers of a shard share.
 pub(crate) struct ShardCore {
@@ -96,8 +96,8 @@ pub(crate) struct ShardCore {
     /// True if the journal must be created, for `flush=always` or for many small interval syncs.
     pub(crate) journal_wanted: bool,
     /// The bytes of batches that the partitions retain for the journal.
-    pub(crate) kept_bytes: usize,
-    pub(crate) kept_bytes_max: usize,
+    pub(crate) journal_batch_bytes: usize,
+    pub(crate) journal_batch_bytes_max: usize,
     /// The bytes of appends that wait at the partitions' gates.
     pub(crate) held_bytes: usize,
     /// The acknowledgements to deliver at the end of the turn.
@@ -126,6 +126,9 @@ pub(crate) struct Shard {
     rounds: Rounds,
     closing: Option<oneshot::Sender<Result<(), LogError>>>,
 }
+
+/// The deadline of the shard's timer, and the sleep that ends at that deadline.
+type Timer = Option<(Duration, mainstem_env::BoxFuture<'static, ()>)>;
 
 /// The event that begins a turn of the shard's loop.
 enum ShardWakeup {
@@ -160,8 +163,9 @@ impl ShardCore {
         let share = TailShare::new(lease, options.shards, tail_pool);
         let cache = Arc::new(Mutex::new(ShardCache::new(share)));
 
-        let kept_bytes_max = (env.memory().bytes_max() / KEPT_PART / options.shards)
-            .clamp(ENTRY_PAYLOAD_BYTES_MAX, KEPT_BYTES_MAX);
+        let journal_batch_bytes_max =
+            (env.memory().bytes_max() / JOURNAL_BATCH_PART / options.shards)
+                .clamp(ENTRY_PAYLOAD_BYTES_MAX, JOURNAL_BATCH_BYTES_MAX);
         let points = RecoveryPoints::new(&options);
         let linger = Linger::new(options.journal_linger);
         let now = env.now();
@@ -184,8 +188,8 @@ impl ShardCore {
             journal: None,
             linger,
             journal_wanted: false,
-            kept_bytes: 0,
-            kept_bytes_max,
+            journal_batch_bytes: 0,
+            journal_batch_bytes_max,
             held_bytes: 0,
             acks: Acks::default(),
             unsynced_ack_at: None,
@@ -282,21 +286,13 @@ impl Shard {
     pub(crate) async fn run(mut self) {
         let mut messages = Vec::new();
         let mut replicas = Vec::new();
-        let mut timer: Option<(Duration, mainstem_env::BoxFuture<'static, ()>)> = None;
+        let mut timer: Timer = None;
         loop {
-            let deadlines = [self.core.next_deadline(), self.deferral.deadline()];
-            let deadline = deadlines.into_iter().flatten().min();
-            if timer.as_ref().map(|(at, _)| *at) != deadline {
-                timer = deadline.map(|at| {
-                    let sleep = self.core.env.sleep(at.saturating_sub(self.core.env.now()));
-                    (at, sleep)
-                });
-            }
-
-            let turn = tokio::select! {
+            self.arm_timer(&mut timer);
+            let wakeup = tokio::select! {
                 biased;
-                over = self.rounds.next(&mut self.core.journal) => ShardWakeup::Completion(over),
-                count = self.receiver.recv_many(&mut messages, DRAIN_MESSAGES_MAX) => {
+                done = self.rounds.next(&mut self.core.journal) => ShardWakeup::Completion(done),
+                count = self.receiver.recv_many(&mut messages, TURN_MESSAGES_MAX) => {
                     ShardWakeup::Messages(count)
                 }
                 () = self.hw_updates.wait() => ShardWakeup::HighWatermarkUpdates,
@@ -304,8 +300,8 @@ impl Shard {
             };
 
             self.core.refresh_time();
-            match turn {
-                ShardWakeup::Completion(over) => self.over(over),
+            match wakeup {
+                ShardWakeup::Completion(done) => self.handle_completion(done),
                 ShardWakeup::Messages(0) if messages.is_empty() => break,
                 // The inbox is closed, so there is nothing more to wait for.
                 ShardWakeup::Messages(0) => self.deferral = Deferral::new(Duration::ZERO),
@@ -313,27 +309,13 @@ impl Shard {
                 ShardWakeup::Timer => timer = None,
             }
 
-            if !messages.is_empty() {
-                self.follow_load(&messages);
-                let others = messages.iter().filter(|message| !message.is_replica());
-                if self
-                    .deferral
-                    .releases(others.map(Message::ack), self.core.now)
-                {
-                    self.drain(&mut messages).await;
-                } else {
-                    // A change of a partition's role ends the wait, so no partition accepts both the
-                    // batches that overtake here and the appends that wait.
-                    replicas.extend(messages.extract_if(.., |message| message.is_replica()));
-                    if !replicas.is_empty() {
-                        self.drain(&mut replicas).await;
-                    }
-                }
+            if let Some(due) = self.due_messages(&mut messages, &mut replicas) {
+                self.process(due).await;
             }
 
-            self.high_watermarks();
-            self.timers();
-            self.next_point();
+            self.apply_high_watermarks();
+            self.run_due_timers();
+            self.begin_recovery_point();
             self.start_rounds();
             self.core.acks.deliver();
         }
@@ -342,6 +324,48 @@ impl Shard {
             let result = self.shut_down().await;
             let _ = reply.send(result);
         }
+    }
+
+    /// Sets the timer to the earliest deadline. A timer that has this deadline keeps running.
+    fn arm_timer(&self, timer: &mut Timer) {
+        let deadlines = [self.core.next_deadline(), self.deferral.deadline()];
+        let deadline = deadlines.into_iter().flatten().min();
+        if timer.as_ref().map(|(at, _)| *at) != deadline {
+            *timer = deadline.map(|at| {
+                let sleep = self.core.env.sleep(at.saturating_sub(self.core.env.now()));
+                (at, sleep)
+            });
+        }
+    }
+
+    /// Returns the messages to process in this turn. These are all `messages`, unless the
+    /// [`deferral`] lets the appends wait. Then only replicated batches are due, and move to
+    /// `replicas`.
+    fn due_messages<'a>(
+        &mut self,
+        messages: &'a mut Vec<Message>,
+        replicas: &'a mut Vec<Message>,
+    ) -> Option<&'a mut Vec<Message>> {
+        if messages.is_empty() {
+            return None;
+        }
+
+        self.follow_load(messages);
+        let acks = messages
+            .iter()
+            .filter(|message| !message.is_replica())
+            .map(Message::ack);
+        if self.deferral.releases(acks, self.core.now) {
+            return Some(messages);
+        }
+
+        // A change of a partition's role ends the wait, so no partition accepts both the batches
+        // that overtake here and the appends that wait.
+        replicas.extend(messages.extract_if(.., |message| message.is_replica()));
+        if replicas.is_empty() {
+            return None;
+        }
+        Some(replicas)
     }
 
     /// Passes the node's load to the waits that follow it, if any of `messages` could wait.
@@ -360,24 +384,14 @@ impl Shard {
         }
     }
 
-    async fn drain(&mut self, messages: &mut Vec<Message>) {
+    /// Stages the appends and runs the commands in their order, and then writes what is staged.
+    async fn process(&mut self, messages: &mut Vec<Message>) {
         let bytes = messages.iter().map(Message::bytes).sum();
         self.core.space.begin(&self.core.env, self.core.now, bytes);
+
         for message in messages.drain(..) {
             match message {
-                Message::Append(message) => {
-                    let slot = message.shared.slot();
-                    match find(&mut self.writers, slot, &message.shared) {
-                        Some(writer) => {
-                            writer.stage(&mut self.core, message);
-                            if !writer.touched {
-                                writer.touched = true;
-                                self.touched.push(slot);
-                            }
-                        }
-                        None => message.fail(crate::error::AppendError::Removed),
-                    }
-                }
+                Message::Append(message) => self.stage(message),
                 Message::Control(shared, control) => self.control(shared, control),
                 Message::Pass(next_within) => {
                     self.deferral.expect_pass(self.core.now + next_within)
@@ -390,11 +404,31 @@ impl Shard {
             }
         }
 
+        self.write_touched().await;
+        self.core.space.end();
+    }
+
+    /// Passes an append to its partition's writer, and lists that writer for this turn's write.
+    fn stage(&mut self, message: AppendMessage) {
+        let slot = message.shared.slot();
+        let Some(writer) = find(&mut self.writers, slot, &message.shared) else {
+            return message.fail(AppendError::Removed);
+        };
+
+        writer.stage(&mut self.core, message);
+        if !writer.touched {
+            writer.touched = true;
+            self.touched.push(slot);
+        }
+    }
+
+    /// Writes the staged appends of each listed writer, and yields between large writes.
+    async fn write_touched(&mut self) {
         let mut written = 0;
         let mut touched = std::mem::take(&mut self.touched);
         for slot in touched.drain(..) {
             if let Some(Some(writer)) = self.writers.get_mut(slot) {
-                written += writer.commit(&mut self.core);
+                written += writer.write_staged(&mut self.core);
             }
             if written > YIELD_BYTES {
                 written = 0;
@@ -405,11 +439,10 @@ impl Shard {
             }
         }
         self.touched = touched;
-        self.core.space.end();
     }
 
     /// Applies the high watermarks that have moved.
-    fn high_watermarks(&mut self) {
+    fn apply_high_watermarks(&mut self) {
         for shared in self.hw_updates.take() {
             // Clear the flag first, so that any later update is queued again.
             shared.hw_update_queued.store(false, Ordering::Release);
@@ -434,7 +467,7 @@ impl Shard {
         };
 
         // Earlier appends are written before the command runs.
-        writer.commit(core);
+        writer.write_staged(core);
         match control {
             Control::Freeze(reply) => writer.freeze(core, reply),
             Control::Install(install, reply) => {
@@ -519,7 +552,7 @@ impl Shard {
         }
     }
 
-    fn timers(&mut self) {
+    fn run_due_timers(&mut self) {
         let now = self.core.now;
         while let Some(slot) = self.core.syncs.pop_due(now) {
             if let Some(Some(writer)) = self.writers.get_mut(slot) {
@@ -527,6 +560,7 @@ impl Shard {
             }
         }
         self.end_intervals();
+
         if self.core.space.next_check().is_some_and(|due| due <= now) {
             self.core.space.begin(&self.core.env, now, 0);
         }
@@ -536,7 +570,7 @@ impl Shard {
     }
 
     /// Begins the next recovery point that is due.
-    fn next_point(&mut self) {
+    fn begin_recovery_point(&mut self) {
         if self.core.health.has_failed() {
             return;
         }
@@ -614,7 +648,7 @@ fn find<'a>(
     Arc::ptr_eq(&writer.shared, shared).then_some(writer)
 }
 
-async fn poll_timer(timer: &mut Option<(Duration, mainstem_env::BoxFuture<'static, ()>)>) {
+async fn poll_timer(timer: &mut Timer) {
     match timer {
         Some((_, sleep)) => sleep.await,
         None => pending().await,

@@ -81,7 +81,7 @@ pub(crate) struct SyncQueue {
 }
 
 /// A round in flight.
-pub(crate) type Round = BoxFuture<'static, Vec<SyncDone>>;
+pub(crate) type SyncRound = BoxFuture<'static, Vec<SyncDone>>;
 
 // === impl SyncQueue ===
 
@@ -123,7 +123,7 @@ fn sync(file: &dyn File) -> io::Result<()> {
 }
 
 /// Starts a round, which runs whether or not the returned future is polled.
-pub(crate) fn start(env: &Env, health: &Arc<Health>, jobs: Vec<SyncJob>) -> Round {
+pub(crate) fn start(env: &Env, health: &Arc<Health>, jobs: Vec<SyncJob>) -> SyncRound {
     health.activity.syncs.begin(jobs.len());
 
     let per_thread = jobs.len().div_ceil(SYNC_CONCURRENCY).max(1);

@@ -471,15 +471,17 @@ impl Inbox {
         self.usable(shared)?;
         tokio::task::coop::consume_budget().await;
         let (work, ack) = prepare(append)?;
+
         // Neither attempt overtakes a caller that waits, because freed room goes to the waiters.
         if !shared.pause.is_on()
             && let Ok(permit) = self.bytes.clone().try_acquire_many_owned(self.cost(&work))
-            && let Ok(slot) = self.sender.try_reserve()
+            && let Ok(reserved) = self.sender.try_reserve()
         {
             let (message, ticket) = Message::append(shared, work, ack, permit, chain);
-            slot.send(message);
+            reserved.send(message);
             return Ok(ticket);
         }
+
         // The wait is boxed, because it would enlarge the future of every append.
         Box::pin(self.append_when_free(shared, work, ack, chain)).await
     }
@@ -492,7 +494,7 @@ impl Inbox {
         chain: Option<&AppendChain>,
     ) -> Result<AppendTicket, AppendError> {
         loop {
-            let permit = self.room(&self.bytes, &work).await?;
+            let permit = self.acquire(&self.bytes, &work).await?;
             if !shared.pause.is_on() {
                 return self.send(shared, work, ack, permit, chain).await;
             }
@@ -517,7 +519,7 @@ impl Inbox {
             ..prepare_replica(&append, limit)?
         };
         let work = Work::Replica(Box::new(replica));
-        let permit = self.room(&self.replica_bytes, &work).await?;
+        let permit = self.acquire(&self.replica_bytes, &work).await?;
         self.send(shared, work, append.ack, permit, None).await
     }
 
@@ -526,13 +528,16 @@ impl Inbox {
         u32::try_from(work.cost_bytes()).map_or(self.bytes_max, |cost| cost.min(self.bytes_max))
     }
 
-    async fn room(
+    async fn acquire(
         &self,
-        room: &Arc<Semaphore>,
+        budget: &Arc<Semaphore>,
         work: &Work,
     ) -> Result<OwnedSemaphorePermit, AppendError> {
-        let permit = room.clone().acquire_many_owned(self.cost(work));
-        permit.await.map_err(closed)
+        budget
+            .clone()
+            .acquire_many_owned(self.cost(work))
+            .await
+            .map_err(closed)
     }
 
     async fn send(

@@ -68,76 +68,84 @@ impl Shard {
         }
     }
 
+    /// Starts the next round if the journal is free. Cuts go first, and do not linger.
     pub(super) fn start_journal_round(&mut self) {
         let core = &mut self.core;
         if !core.awaits_journal_round() {
             return;
         }
         let may_start = core.linger.may_start(core.now);
+
         if let Some(round) = self.cut_round() {
             return self.write_journal(round);
         }
-
-        let core = &mut self.core;
-        if !may_start || (core.syncs.journal.is_empty() && core.syncs.notes.is_empty()) {
-            return;
-        }
-
-        let (picked, payload) = self.pick();
-        let notes = self.take_notes();
-        if picked.is_empty() && notes.is_empty() {
-            return;
-        }
-
-        let core = &mut self.core;
-        let Some(journal) = &mut core.journal else {
-            return;
-        };
-        let sequence = journal.next_sequence();
-        let mut round = None;
-        if let Some(place) = journal.place(picked.len() + notes.len(), payload) {
-            let writers = &mut self.writers;
-            let jobs = picked
-                .iter()
-                .filter_map(|slot| {
-                    writers
-                        .get_mut(*slot)?
-                        .as_mut()?
-                        .journal_job(core, sequence)
-                })
-                .collect();
-            round = Some(Round {
-                jobs,
-                notes,
-                place,
-                sync_notes: false,
-            });
-        } else if let Some(place) = journal.place_trim() {
-            for slot in picked.into_iter().rev() {
-                if let Some(Some(writer)) = self.writers.get_mut(slot) {
-                    writer.unpick();
-                    core.syncs.journal.push_front(slot);
-                }
-            }
-            let jobs = Vec::new();
-            let notes = Vec::new();
-            round = Some(Round {
-                jobs,
-                notes,
-                place,
-                sync_notes: false,
-            });
-        } else {
-            for slot in picked {
-                if let Some(Some(writer)) = self.writers.get_mut(slot) {
-                    writer.want_in_place(core);
-                }
-            }
-        }
-
-        if let Some(round) = round {
+        if may_start && let Some(round) = self.append_round() {
             self.write_journal(round);
         }
+    }
+
+    /// Returns the round that syncs the waiting appends and records the waiting notes, or a round
+    /// that makes room for that record.
+    fn append_round(&mut self) -> Option<Round> {
+        if self.core.syncs.journal.is_empty() && self.core.syncs.notes.is_empty() {
+            return None;
+        }
+
+        let (picked, payload_bytes) = self.pick_partitions();
+        let notes = self.take_notes();
+        if picked.is_empty() && notes.is_empty() {
+            return None;
+        }
+
+        let journal = self.core.journal.as_mut()?;
+        let sequence = journal.next_sequence();
+        let Some(place) = journal.place(picked.len() + notes.len(), payload_bytes) else {
+            return self.handle_full_ring(picked);
+        };
+
+        let writers = &mut self.writers;
+        let core = &mut self.core;
+        let jobs = picked
+            .iter()
+            .filter_map(|slot| {
+                writers
+                    .get_mut(*slot)?
+                    .as_mut()?
+                    .journal_job(core, sequence)
+            })
+            .collect();
+        Some(Round {
+            jobs,
+            notes,
+            place,
+            sync_notes: false,
+        })
+    }
+
+    /// Returns a round that frees space by advancing the trim point, and requeues the `picked`
+    /// partitions. If no such round is possible, the partitions are synced in place instead.
+    fn handle_full_ring(&mut self, picked: Vec<usize>) -> Option<Round> {
+        let Some(place) = self.core.journal.as_mut()?.place_trim() else {
+            for slot in picked {
+                if let Some(Some(writer)) = self.writers.get_mut(slot) {
+                    writer.want_in_place(&mut self.core);
+                }
+            }
+            return None;
+        };
+
+        for slot in picked.into_iter().rev() {
+            if let Some(Some(writer)) = self.writers.get_mut(slot) {
+                writer.unpick();
+                self.core.syncs.journal.push_front(slot);
+            }
+        }
+        Some(Round {
+            jobs: Vec::new(),
+            notes: Vec::new(),
+            place,
+            sync_notes: false,
+        })
     }
 
     /// Returns the round that records the pending cuts, or a round that makes room for that record.
@@ -187,13 +195,21 @@ impl Shard {
     fn choose_write_thread(&mut self, round: &Round) -> WriteThread {
         let appends: usize = round.jobs.iter().map(|job| job.payload.len()).sum();
         let lone = appends == 1;
-        let follows = std::mem::replace(&mut self.rounds.lone, lone);
+        let was_lone = std::mem::replace(&mut self.rounds.lone, lone);
+
         let core = &self.core;
-        let hasty = core
+        let has_unsynced_acks = core
             .unsynced_ack_at
             .is_some_and(|at| core.now.saturating_sub(at) < UNSYNCED_ACK_WINDOW);
         let busy = self.rounds.in_place.is_some() || self.rounds.trim.is_some();
-        if lone && follows && self.rounds.quick && !hasty && !busy && self.receiver.is_empty() {
+
+        if lone
+            && was_lone
+            && self.rounds.quick
+            && !has_unsynced_acks
+            && !busy
+            && self.receiver.is_empty()
+        {
             WriteThread::Shard
         } else {
             WriteThread::Worker
@@ -201,7 +217,7 @@ impl Shard {
     }
 
     /// Picks the partitions for the next record. Returns the slots and the total payload size.
-    fn pick(&mut self) -> (Vec<usize>, usize) {
+    fn pick_partitions(&mut self) -> (Vec<usize>, usize) {
         let core = &mut self.core;
         let bytes_max = core.journal.as_ref().map_or(0, Journal::payload_bytes_max);
         let mut picked = Vec::new();
@@ -236,7 +252,7 @@ impl Shard {
         let slots: Vec<usize> = notes.drain(..count).collect();
         slots
             .into_iter()
-            .filter_map(|slot| self.writers.get_mut(slot)?.as_mut()?.note())
+            .filter_map(|slot| self.writers.get_mut(slot)?.as_mut()?.journal_note())
             .collect()
     }
 

@@ -18,7 +18,7 @@ use crate::{
     planted::{Bug, planted},
     shard::{
         inbox::FailureReports,
-        syncer::{self, CutSender, SyncDone, SyncKind},
+        syncer::{self, CutSender, SyncDone, SyncKind, SyncRound},
     },
 };
 
@@ -29,8 +29,8 @@ const TRIM_SEGMENTS: usize = 16;
 pub(super) struct Rounds {
     /// The failures of syncs that other threads ran on the shard's files.
     reports: FailureReports,
-    in_place: Option<(syncer::Round, Duration)>,
-    trim: Option<syncer::Round>,
+    in_place: Option<(SyncRound, Duration)>,
+    trim: Option<SyncRound>,
     /// The creation of the journal, while in flight.
     making: Option<oneshot::Receiver<io::Result<RingFile>>>,
     /// The earliest time for another attempt to create the journal.
@@ -98,14 +98,14 @@ async fn journal_done(journal: &mut Option<Journal>) -> RoundDone {
     }
 }
 
-async fn in_place_done(round: &mut Option<(syncer::Round, Duration)>) -> Vec<SyncDone> {
+async fn in_place_done(round: &mut Option<(SyncRound, Duration)>) -> Vec<SyncDone> {
     match round {
         Some((round, _)) => round.await,
         None => pending().await,
     }
 }
 
-async fn trim_done(round: &mut Option<syncer::Round>) -> Vec<SyncDone> {
+async fn trim_done(round: &mut Option<SyncRound>) -> Vec<SyncDone> {
     match round {
         Some(round) => round.await,
         None => pending().await,
@@ -139,8 +139,8 @@ impl Shard {
         self.make_journal();
     }
 
-    pub(super) fn over(&mut self, over: Completion) {
-        match over {
+    pub(super) fn handle_completion(&mut self, completion: Completion) {
+        match completion {
             Completion::Journal(done) => self.journal_round_over(done),
             Completion::InPlace(done) => self.in_place_over(done),
             Completion::Trim(done) => self.trim_over(done),
@@ -255,9 +255,9 @@ impl Shard {
                 return false;
             }
             if !self.rounds.is_idle(self.core.journal.as_ref()) {
-                let over = self.rounds.next(&mut self.core.journal).await;
+                let completion = self.rounds.next(&mut self.core.journal).await;
                 self.core.refresh_time();
-                self.over(over);
+                self.handle_completion(completion);
                 self.core.acks.deliver();
                 continue;
             }

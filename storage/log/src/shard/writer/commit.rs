@@ -1,5 +1,5 @@
-//! The commit step: one vectored write of everything staged, then the updates that must precede an
-//! acknowledgement.
+//! Commits the staged appends to the segment file: one vectored write, then the updates that must
+//! precede an acknowledgement.
 
 use std::{
     io::{self, IoSlice},
@@ -33,7 +33,7 @@ use crate::{
 impl Writer {
     /// Writes the staged batches, and completes the tickets that wait only for the write. Returns
     /// the bytes written.
-    pub(crate) fn commit(&mut self, core: &mut ShardCore) -> usize {
+    pub(crate) fn write_staged(&mut self, core: &mut ShardCore) -> usize {
         self.touched = false;
         self.close_batch(core);
         if self.staged.tickets.is_empty() && self.staged.batches.is_empty() {
@@ -44,23 +44,25 @@ impl Writer {
         self.classify_staged(core);
         if !self.staged.batches.is_empty() {
             core.health.activity.writes.begin(1);
-            let written = self.write(core.now);
+            let written = self.write_batches(core.now);
             core.health.activity.end_write(written.is_ok());
             if let Err(error) = written {
                 self.unwind(core, &error);
                 return 0;
             }
+
             self.index_aborted(core);
-            self.publish(core);
+            self.retain_for_journal(core);
+            self.make_visible(core);
         }
 
-        self.settle(core);
+        self.settle_tickets(core);
         self.schedule_sync(core);
         self.request_roll(core);
         bytes
     }
 
-    fn write(&mut self, now: Duration) -> io::Result<()> {
+    fn write_batches(&mut self, now: Duration) -> io::Result<()> {
         let active = self
             .active
             .as_mut()
@@ -89,29 +91,35 @@ impl Writer {
 
     /// Undoes a failed write: truncates the file, reverts the staged state and fails the tickets.
     fn unwind(&mut self, core: &mut ShardCore, error: &io::Error) {
-        let kind = error.kind();
         tracing::error!(
             partition = %self.shared.name, %error,
             "failed to write to the active segment"
         );
 
-        {
-            let mut dedupe = self.shared.dedupe.lock();
-            if planted(Bug::NoUnwind) {
-                self.staged.undo_producers.clear();
-            }
-            for undo in self.staged.undo_producers.drain(..).rev() {
-                dedupe.undo(&undo);
-            }
-            self.staged.aborted.clear();
-            for undo in self.staged.undo_qos2.drain(..).rev() {
-                dedupe.qos2.restore(undo);
-            }
-        }
-        self.cut_back(core);
+        self.undo_producer_state();
+        self.truncate_failed_write(core);
         self.sync_deferred(core);
         self.gap_guard.arm(core.now);
+        self.fail_staged(core, error.kind());
+    }
 
+    /// Reverts what staging has recorded in the producer state, newest first.
+    fn undo_producer_state(&mut self) {
+        let mut dedupe = self.shared.dedupe.lock();
+        if planted(Bug::NoUnwind) {
+            self.staged.undo_producers.clear();
+        }
+        for undo in self.staged.undo_producers.drain(..).rev() {
+            dedupe.undo(&undo);
+        }
+        self.staged.aborted.clear();
+        for undo in self.staged.undo_qos2.drain(..).rev() {
+            dedupe.qos2.restore(undo);
+        }
+    }
+
+    /// Discards the staged batches, and fails their tickets.
+    fn fail_staged(&mut self, core: &ShardCore, kind: io::ErrorKind) {
         let error = match kind {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => AppendError::NoSpace,
             other => AppendError::Io(other),
@@ -128,7 +136,7 @@ impl Writer {
         }
     }
 
-    fn cut_back(&mut self, core: &mut ShardCore) {
+    fn truncate_failed_write(&mut self, core: &mut ShardCore) {
         let active = self
             .active
             .as_ref()
@@ -155,8 +163,8 @@ impl Writer {
         });
     }
 
-    /// Repeats the truncation that [`Self::cut_back`] could not do. Returns true if the partition
-    /// takes appends again. The rest of the failed write is already undone.
+    /// Repeats the truncation that [`Self::truncate_failed_write`] could not do. Returns true if
+    /// the partition takes appends again. The rest of the failed write is already undone.
     pub(crate) fn retry_truncation(&mut self, core: &ShardCore) -> bool {
         if !self.awaits_truncation {
             return false;
@@ -198,14 +206,28 @@ impl Writer {
     }
 
     /// Makes the written batches visible: index and cache first, then the ends.
-    fn publish(&mut self, core: &mut ShardCore) {
-        self.keep(core);
+    fn make_visible(&mut self, core: &mut ShardCore) {
+        let log_end = self.advance_segment(core);
+        self.count_written(core);
+        self.fill_tail_cache(core);
+        self.advance_log_end(log_end);
+
+        self.staged.batches.clear();
+        self.staged.bytes = 0;
+        self.staged.undo_producers.clear();
+        self.staged.undo_qos2.clear();
+    }
+
+    /// Adds the written batches to the active segment's index and digest. Returns the segment's new
+    /// end.
+    fn advance_segment(&mut self, core: &mut ShardCore) -> Offset {
         let active = self
             .active
             .as_mut()
             .expect("appends are staged only while there is an active segment");
         let batches = &self.staged.batches;
         active.segment.note_write(core.wall_ms);
+
         {
             let mut state = active.segment.state.write();
             let state = &mut *state;
@@ -227,28 +249,42 @@ impl Writer {
         for (_, batch) in batches {
             active.digest.update(batch);
         }
-        core.metrics.append_bytes.inc_by(self.staged.bytes as u64);
-        core.metrics.append_batches.inc_by(batches.len() as u64);
-        core.points.grew(self.slot, self.staged.bytes as u64);
+        active.next
+    }
 
+    /// Counts the written batches in the metrics, and towards the next recovery point.
+    fn count_written(&self, core: &mut ShardCore) {
+        let bytes = self.staged.bytes as u64;
+        let batches = self.staged.batches.len() as u64;
+        core.metrics.append_bytes.inc_by(bytes);
+        core.metrics.append_batches.inc_by(batches);
+        core.points.grew(self.slot, bytes);
+    }
+
+    fn fill_tail_cache(&self, core: &ShardCore) {
         // A follower without readers skips the cache, where it would evict the batches of partitions
         // led here.
-        if self.role != Role::Follower || self.shared.has_readers() {
-            // A replica's batch is part of a larger frame, all of which it would keep in memory.
-            let keep: fn(&Bytes) -> Bytes = match self.role {
-                Role::Leader(_) => Bytes::clone,
-                Role::Follower | Role::Fenced => |batch| Bytes::copy_from_slice(batch),
-            };
-            cache(core, &self.shared, batches, keep);
+        if self.role == Role::Follower && !self.shared.has_readers() {
+            return;
         }
 
-        let log_end = active.next;
+        // A replica's batch is part of a larger frame, all of which it would keep in memory.
+        let keep: fn(&Bytes) -> Bytes = match self.role {
+            Role::Leader(_) => Bytes::clone,
+            Role::Follower | Role::Fenced => |batch| Bytes::copy_from_slice(batch),
+        };
+        cache_in_runs(core, &self.shared, &self.staged.batches, keep);
+    }
+
+    /// Moves the log end and the ends that follow it, and wakes the tasks that wait for those ends.
+    fn advance_log_end(&self, log_end: Offset) {
         let readable = {
             let mut state = self.shared.state.write();
             state.ends.log_end = log_end;
             self.shared.note_written(self.staged.bytes as u64);
             self.move_committed(&mut state.ends)
         };
+
         // If nothing became readable, only follower streams are woken. The step that later makes
         // the records readable wakes the readers.
         if readable {
@@ -256,27 +292,14 @@ impl Writer {
         } else {
             self.shared.wake_tail();
         }
-
-        self.staged.batches.clear();
-        self.staged.bytes = 0;
-        self.staged.undo_producers.clear();
-        self.staged.undo_qos2.clear();
     }
 
     /// Completes the staged tickets, or queues each ticket to wait for a sync or for the high
     /// watermark.
-    fn settle(&mut self, core: &mut ShardCore) {
+    fn settle_tickets(&mut self, core: &mut ShardCore) {
         let ends = self.shared.ends();
-        let log_start = ends.log_start;
-        let synced = self.active.as_ref().map_or(Offset::ZERO, |a| a.synced);
+        let durable_end = self.durable_end(ends.committed_end);
         let external = self.role == Role::Leader(Commit::External);
-        // This is the offset up to which appends already count as durable.
-        let durable = match self.settings.flush {
-            _ if external && planted(Bug::AckBeforeCommit) => Offset(i64::MAX),
-            _ if external => ends.committed_end,
-            Flush::Always if !planted(Bug::EarlyAck) => synced,
-            Flush::Always | Flush::Os | Flush::Interval { .. } => Offset(i64::MAX),
-        };
 
         for staged in self.staged.tickets.drain(..) {
             let StagedTicket {
@@ -287,8 +310,9 @@ impl Writer {
                 end,
                 permit,
             } = staged;
-            appended.log_start = log_start;
-            let is_done = end <= durable || (is_deferrable && end <= ends.committed_end);
+            appended.log_start = ends.log_start;
+
+            let is_done = end <= durable_end || (is_deferrable && end <= ends.committed_end);
             if matches!(ack, Ack::None | Ack::Written) || is_done {
                 core.unsynced_ack_at = Some(core.now);
                 core.acks.push(ticket, appended, permit);
@@ -309,7 +333,23 @@ impl Writer {
                 self.waiters.push_back(waiter)
             }
         }
+
         self.staged.return_buffers(&mut core.spare_buffers);
+    }
+
+    /// Returns the offset up to which written appends already count as durable.
+    fn durable_end(&self, committed_end: Offset) -> Offset {
+        let synced = self
+            .active
+            .as_ref()
+            .map_or(Offset::ZERO, |active| active.synced);
+        let external = self.role == Role::Leader(Commit::External);
+        match self.settings.flush {
+            _ if external && planted(Bug::AckBeforeCommit) => Offset(i64::MAX),
+            _ if external => committed_end,
+            Flush::Always if !planted(Bug::EarlyAck) => synced,
+            Flush::Always | Flush::Os | Flush::Interval { .. } => Offset(i64::MAX),
+        }
     }
 
     /// Requests a roll if the segment is large or old enough.
@@ -365,7 +405,7 @@ impl Writer {
 
 /// Puts batches into the tail cache in runs of about one write, which are also the units of
 /// eviction. `keep` returns the bytes that are cached for a batch.
-fn cache(
+fn cache_in_runs(
     core: &ShardCore,
     shared: &Arc<crate::partition::shared::SharedPartition>,
     batches: &[(BatchHeader, Bytes)],

@@ -159,11 +159,11 @@ impl Writer {
         self.empty_gate(core, |writer, core, queued| match queued {
             Queued::Append(message) => writer.stage(core, message),
             Queued::Flush(reply) => {
-                writer.commit(core);
+                writer.write_staged(core);
                 writer.flush(core, reply);
             }
         });
-        self.commit(core);
+        self.write_staged(core);
         self.shared.wake();
     }
 

@@ -122,7 +122,7 @@ impl Writer {
 
     pub(super) fn arm_deferred_sync(&mut self, core: &mut ShardCore) {
         // The other half of the memory is left to the appends that wait for the journal.
-        if core.kept_bytes > core.kept_bytes_max / 2 {
+        if core.journal_batch_bytes > core.journal_batch_bytes_max / 2 {
             self.drop_journal_batches(core);
         }
         if !std::mem::replace(&mut self.interval_armed, true) {
@@ -159,7 +159,7 @@ impl Writer {
             .ok_or(PartitionError::Io(io::ErrorKind::InvalidInput))?;
         let header = BatchHeader::parse(&batch).expect("the batch was just built");
         self.push_batch(core, batch, header);
-        if self.commit(core) == 0 {
+        if self.write_staged(core) == 0 {
             return Err(PartitionError::Io(io::ErrorKind::WriteZero));
         }
 

@@ -62,7 +62,7 @@ impl Writer {
 
     /// Retains the batches that were just written, if the journal may sync them. Must be called
     /// before the segment's position advances.
-    pub(super) fn keep(&mut self, core: &mut ShardCore) {
+    pub(super) fn retain_for_journal(&mut self, core: &mut ShardCore) {
         let bytes = self.staged.bytes;
         let is_always = self.settings.flush == Flush::Always;
         core.journal_wanted |= is_always;
@@ -73,26 +73,27 @@ impl Writer {
         if let Some(active) = self.active.as_ref().filter(|active| !active.is_dirty()) {
             // With nothing unsynced, retention can resume after a period without.
             let position = active.position;
-            self.kept
+            self.journal_batches
                 .get_or_insert_with(|| JournalBatches::new(position));
         }
 
         // An interval leaves half of the memory to the appends that wait for the journal. Its
         // batches are copied, because each could keep a much larger buffer in memory for long.
         let (bytes_max, retain): (usize, fn(&Bytes) -> Bytes) = if is_always {
-            (core.kept_bytes_max, Bytes::clone)
+            (core.journal_batch_bytes_max, Bytes::clone)
         } else {
-            (core.kept_bytes_max / 2, |batch| {
+            (core.journal_batch_bytes_max / 2, |batch| {
                 Bytes::copy_from_slice(batch)
             })
         };
-        let room = core.kept_bytes + bytes <= bytes_max;
-        match &mut self.kept {
-            Some(kept) if room && kept.bytes + bytes < ENTRY_PAYLOAD_BYTES_MAX => {
-                kept.batches
+        let has_room = core.journal_batch_bytes + bytes <= bytes_max;
+        match &mut self.journal_batches {
+            Some(retained) if has_room && retained.bytes + bytes < ENTRY_PAYLOAD_BYTES_MAX => {
+                retained
+                    .batches
                     .extend(self.staged.batches.iter().map(|(_, batch)| retain(batch)));
-                kept.bytes += bytes;
-                core.kept_bytes += bytes;
+                retained.bytes += bytes;
+                core.journal_batch_bytes += bytes;
             }
             _ => self.drop_journal_batches(core),
         }
@@ -101,13 +102,13 @@ impl Writer {
     /// Drops the retained batches. Nothing is retained until the next sync begins, which will be in
     /// place.
     pub(super) fn drop_journal_batches(&mut self, core: &mut ShardCore) {
-        if let Some(kept) = self.kept.take() {
-            core.kept_bytes -= kept.bytes;
+        if let Some(retained) = self.journal_batches.take() {
+            core.journal_batch_bytes -= retained.bytes;
         }
     }
 
     fn may_use_journal(&self, core: &ShardCore) -> bool {
-        core.journal.is_some() && self.kept.is_some() && self.freezing.is_empty()
+        core.journal.is_some() && self.journal_batches.is_some() && self.freezing.is_empty()
     }
 
     fn sync_kind(&self, core: &ShardCore) -> SyncKind {
@@ -214,10 +215,10 @@ impl Writer {
     fn job(&self, active: &Active) -> SyncJob {
         // Consumers read the newest records at the leader. On a follower, the cached pages would
         // only take memory that other partitions need.
-        let follows = self.role == Role::Follower;
+        let is_follower = self.role == Role::Follower;
         SyncJob {
             mark: Self::mark(self.slot, active),
-            let_go_from: follows.then_some(active.in_place),
+            let_go_from: is_follower.then_some(active.in_place),
             segment: active.segment.clone(),
             file: active.file.clone(),
         }
@@ -235,7 +236,7 @@ impl Writer {
             .as_ref()
             .filter(|active| !active.is_in_place())?;
         self.syncing = Syncing::Running;
-        self.kept = Some(JournalBatches::new(active.position));
+        self.journal_batches = Some(JournalBatches::new(active.position));
         Some(self.job(active))
     }
 
@@ -247,7 +248,7 @@ impl Writer {
         }
         if self.is_dirty() && self.may_use_journal(core) {
             self.syncing = Syncing::Picked;
-            return self.kept.as_ref().map(|kept| kept.bytes);
+            return self.journal_batches.as_ref().map(|retained| retained.bytes);
         }
         self.syncing = Syncing::No;
         if self.settings.flush == Flush::Always {
@@ -274,14 +275,14 @@ impl Writer {
     ) -> Option<JournalJob> {
         debug_assert_eq!(self.syncing, Syncing::Picked);
         let active = self.active.as_mut()?;
-        let kept = self.kept.take()?;
-        self.kept = Some(JournalBatches::new(active.position));
+        let retained = self.journal_batches.take()?;
+        self.journal_batches = Some(JournalBatches::new(active.position));
         self.syncing = Syncing::Running;
-        core.kept_bytes -= kept.bytes;
+        core.journal_batch_bytes -= retained.bytes;
 
         // Replay must be able to find every acknowledged byte.
         assert_eq!(
-            (kept.from, kept.from + kept.bytes as u64),
+            (retained.from, retained.from + retained.bytes as u64),
             (active.synced_position, active.position),
             "journaled bytes must span from the synced position to the end of the segment"
         );
@@ -293,24 +294,24 @@ impl Writer {
             }
         }
 
-        let length = u32::try_from(kept.bytes).expect("bounded by the maximum journal payload");
+        let length = u32::try_from(retained.bytes).expect("bounded by the maximum journal payload");
         Some(JournalJob {
             mark: Self::mark(self.slot, active),
             entry: Entry {
                 partition: self.shared.id,
                 segment: active.segment.id,
                 base: active.segment.base,
-                position: kept.from,
+                position: retained.from,
                 end: active.next,
                 length,
                 crc: 0,
             },
-            payload: kept.batches,
+            payload: retained.batches,
         })
     }
 
     /// Returns a journal note with the position up to which the partition is durable.
-    pub(crate) fn note(&mut self) -> Option<Entry> {
+    pub(crate) fn journal_note(&mut self) -> Option<Entry> {
         self.note_wanted = false;
         let active = self.active.as_ref()?;
         Some(Entry {
@@ -380,8 +381,8 @@ impl Writer {
         if kind == SyncKind::InPlace {
             active.in_place = mark.position;
         }
-        let more = mark.position > active.synced_position;
-        if more {
+        let has_advanced = mark.position > active.synced_position;
+        if has_advanced {
             active.synced = mark.upto;
             active.synced_position = mark.position;
             core.note_synced(self.shared.id, active);
@@ -394,8 +395,8 @@ impl Writer {
                 self.want_note(core);
             }
         }
-        if more {
-            self.publish_synced(core, mark.upto);
+        if has_advanced {
+            self.advance_synced_end(core, mark.upto);
         }
 
         self.release_frozen();
@@ -413,7 +414,7 @@ impl Writer {
         }
     }
 
-    fn publish_synced(&mut self, core: &mut ShardCore, upto: Offset) {
+    fn advance_synced_end(&mut self, core: &mut ShardCore, upto: Offset) {
         let more_to_read = {
             let mut state = self.shared.state.write();
             state.ends.synced_end = upto;

@@ -96,7 +96,7 @@ pub(crate) struct Writer {
     syncing: Syncing,
     deferred: DeferredSync,
     /// The batches retained for the journal. `None` if the next sync must be in place.
-    kept: Option<JournalBatches>,
+    journal_batches: Option<JournalBatches>,
     /// True if the partition is queued for a journal note.
     note_wanted: bool,
     /// True if a timer will request a sync.
@@ -157,7 +157,7 @@ enum WaiterKind {
 
 impl Staged {
     /// Keeps the result of [`ProducerState::record`] until the write.
-    fn note(&mut self, undo: ProducerUndo, aborted: Option<AbortedTransaction>) {
+    fn push_undo(&mut self, undo: ProducerUndo, aborted: Option<AbortedTransaction>) {
         self.undo_producers.push(undo);
         self.aborted.extend(aborted);
     }
@@ -183,7 +183,7 @@ impl Staged {
         }
     }
 
-    /// Returns the buffers to the spare list after a commit, so that an idle partition keeps none.
+    /// Returns the buffers to the spare list after a write, so that an idle partition keeps none.
     fn return_buffers(&mut self, spare: &mut Vec<Self>) {
         if !self.is_empty() {
             return;
@@ -241,7 +241,7 @@ impl Writer {
             freezing: Vec::new(),
             syncing: Syncing::No,
             deferred: DeferredSync::default(),
-            kept: None,
+            journal_batches: None,
             note_wanted: false,
             interval_armed: false,
             roll_requested: false,

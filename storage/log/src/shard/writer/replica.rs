@@ -256,7 +256,7 @@ impl Writer {
             }
             let marker = Marker::of(header, batch);
             let (undo, aborted) = dedupe.record(header, marker, base, core.wall_ms);
-            self.staged.note(undo, aborted);
+            self.staged.push_undo(undo, aborted);
         }
         for id in qos2 {
             let undo = dedupe.qos2.record(id, core.wall_ms);

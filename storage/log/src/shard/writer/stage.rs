@@ -39,46 +39,27 @@ pub(super) struct Caller {
     permit: OwnedSemaphorePermit,
 }
 
+/// What happens to an append that is not rejected.
+enum Admission {
+    Stage,
+    /// The append waits at the gate.
+    HoldBack,
+}
+
 // === impl Writer ===
 
 impl Writer {
     /// Stages an append with offsets, holds the append at the gate, or rejects the append.
     pub(crate) fn stage(&mut self, core: &mut ShardCore, message: AppendMessage) {
-        if let Some(error) = self.rejection(core) {
-            message.fail(error.into());
-            return;
-        }
-        let rejection = self.role_rejection(&message.work);
-        if let Some(error) = rejection.or_else(|| message.ticket.chain_failure()) {
-            message.fail(error);
-            return;
-        }
-
-        if self.gate.is_shut() {
-            self.hold_back(core, message);
-            return;
-        }
-
-        let internal = matches!(&message.work, Work::Batch { internal, .. } if *internal);
-        if !core.space.admits(internal) {
-            core.metrics.rejected_no_space.inc();
-            self.gap_guard.arm(core.now);
-            message.fail(AppendError::NoSpace);
-            return;
-        }
-        if let Err(error) = self.has_room(&message) {
-            self.gap_guard.arm(core.now);
-            message.fail(error);
-            return;
-        }
-        if self.is_full_for(core, &message) {
-            self.gate.full = true;
-            self.hold_back(core, message);
-            return;
+        match self.admit(core, &message) {
+            Ok(Admission::Stage) => {}
+            Ok(Admission::HoldBack) => return self.hold_back(core, message),
+            Err(error) => return message.fail(error),
         }
 
         core.space.take(message.bytes() as u64);
         self.staged.borrow_buffers(&mut core.spare_buffers);
+
         let caller = Caller {
             ticket: message.ticket,
             ack: message.ack,
@@ -96,6 +77,42 @@ impl Writer {
             } => self.stage_batch(core, batch, header, fencing, caller),
             Work::Mqtt(work) => self.stage_mqtt(core, work, caller),
         }
+    }
+
+    /// Checks that the partition accepts an append now, and that the disk and the segment have room.
+    fn admit(
+        &mut self,
+        core: &mut ShardCore,
+        message: &AppendMessage,
+    ) -> Result<Admission, AppendError> {
+        if let Some(error) = self.rejection(core) {
+            return Err(error.into());
+        }
+        let rejection = self.role_rejection(&message.work);
+        if let Some(error) = rejection.or_else(|| message.ticket.chain_failure()) {
+            return Err(error);
+        }
+        if self.gate.is_shut() {
+            return Ok(Admission::HoldBack);
+        }
+
+        let internal = matches!(&message.work, Work::Batch { internal, .. } if *internal);
+        if !core.space.admits(internal) {
+            core.metrics.rejected_no_space.inc();
+            self.gap_guard.arm(core.now);
+            return Err(AppendError::NoSpace);
+        }
+
+        if let Err(error) = self.check_index_limits(message) {
+            self.gap_guard.arm(core.now);
+            return Err(error);
+        }
+        if self.is_full_for(core, message) {
+            self.gate.full = true;
+            return Ok(Admission::HoldBack);
+        }
+
+        Ok(Admission::Stage)
     }
 
     /// Returns the approximate number of staged bytes.
@@ -125,7 +142,7 @@ impl Writer {
     }
 
     /// Fails if the append's positions or offsets would not fit the index.
-    fn has_room(&self, message: &AppendMessage) -> Result<(), AppendError> {
+    fn check_index_limits(&self, message: &AppendMessage) -> Result<(), AppendError> {
         let active = self
             .active
             .as_ref()
@@ -164,6 +181,7 @@ impl Writer {
         Ok(verdict)
     }
 
+    /// Stages a complete batch after the open batch of MQTT records, unless it is a duplicate.
     fn stage_batch(
         &mut self,
         core: &ShardCore,
@@ -189,15 +207,15 @@ impl Writer {
             return finish(caller.ticket, Err(AppendError::PartitionFailed));
         };
         header.leader_epoch = active.segment.epoch;
-        let base = active.segment.base;
+        let segment_base = active.segment.base;
         header.base_offset = self.staged_end();
         stamp(&mut batch, header.base_offset, header.leader_epoch);
         let log_append_time = self.stamp_time(core, &mut batch, &mut header);
 
         if header.has_producer() {
             let mut dedupe = self.shared.dedupe.lock();
-            let (undo, aborted) = dedupe.record(&header, marker, base, core.wall_ms);
-            self.staged.note(undo, aborted);
+            let (undo, aborted) = dedupe.record(&header, marker, segment_base, core.wall_ms);
+            self.staged.push_undo(undo, aborted);
         }
 
         let appended = Appended {
@@ -238,7 +256,33 @@ impl Writer {
         self.push_ticket(caller, appended, end);
     }
 
+    /// Adds MQTT records to the open batch, unless they repeat a QoS 2 publish.
     fn stage_mqtt(&mut self, core: &ShardCore, work: MqttWork, caller: Caller) {
+        if let Err(error) = self.check_key_watch(core, &work) {
+            return finish(caller.ticket, Err(error));
+        }
+        match self.deduplicate_qos2(core, &work) {
+            Ok(false) => {}
+            Ok(true) => return self.stage_unplaced_duplicate(caller),
+            Err(error) => return finish(caller.ticket, Err(error)),
+        }
+
+        let base_offset = self.push_records(core, &work);
+        let end = self.staged_end();
+
+        let stamps = self.settings.timestamp_type == TimestampType::LogAppendTime;
+        let appended = Appended {
+            base_offset,
+            last_offset: Offset(end.0 - 1),
+            log_append_time: stamps.then_some(TimestampMs(core.wall_ms)),
+            log_start: Offset::ZERO,
+            duplicate: false,
+        };
+        self.push_ticket(caller, appended, end);
+    }
+
+    /// Fails if the append is conditional on a key watch, and that watch has noticed a record.
+    fn check_key_watch(&mut self, core: &ShardCore, work: &MqttWork) -> Result<(), AppendError> {
         if let MqttRecords::Pair(pair, _) = &work.records
             && let Some(watch) = &pair.unless_changed
         {
@@ -246,35 +290,38 @@ impl Writer {
             self.close_batch(core);
             if watch.has_changed() {
                 let end = self.staged_end();
-                return finish(caller.ticket, Err(AppendError::NotAtEnd { end }));
+                return Err(AppendError::NotAtEnd { end });
             }
         }
+        Ok(())
+    }
 
-        if let MqttRecords::One(_, Some(id)) | MqttRecords::Pair(_, Some(id)) = &work.records {
-            let end = self.staged_end();
-            let mut dedupe = core.producer_expiry.lock(&self.shared.dedupe);
-            match dedupe.qos2.check(id, core.wall_ms) {
-                Ok(false) => {
-                    if let Some(from) = work.searched_to
-                        && dedupe.qos2.may_have_forgotten(from..end)
-                    {
-                        drop(dedupe);
-                        return finish(caller.ticket, Err(AppendError::Unsearched));
-                    }
-                    let undo = dedupe.qos2.record_below(id, core.wall_ms, end.next());
-                    self.staged.undo_qos2.push(undo);
-                }
-                Ok(true) => {
-                    drop(dedupe);
-                    return self.stage_unplaced_duplicate(caller);
-                }
-                Err(error) => {
-                    drop(dedupe);
-                    return finish(caller.ticket, Err(error));
-                }
-            }
+    /// Returns true if the append repeats a QoS 2 publish. A new QoS 2 publish is recorded in the
+    /// producer state, so the caller must then stage the append.
+    fn deduplicate_qos2(&mut self, core: &ShardCore, work: &MqttWork) -> Result<bool, AppendError> {
+        let (MqttRecords::One(_, Some(id)) | MqttRecords::Pair(_, Some(id))) = &work.records else {
+            return Ok(false);
+        };
+
+        let end = self.staged_end();
+        let mut dedupe = core.producer_expiry.lock(&self.shared.dedupe);
+        if dedupe.qos2.check(id, core.wall_ms)? {
+            return Ok(true);
+        }
+        if let Some(from) = work.searched_to
+            && dedupe.qos2.may_have_forgotten(from..end)
+        {
+            return Err(AppendError::Unsearched);
         }
 
+        let undo = dedupe.qos2.record_below(id, core.wall_ms, end.next());
+        self.staged.undo_qos2.push(undo);
+        Ok(false)
+    }
+
+    /// Adds the records to the open batch, or to a new batch if they do not fit. Returns the offset
+    /// of the first record.
+    fn push_records(&mut self, core: &ShardCore, work: &MqttWork) -> Offset {
         let bytes = work.records.framed_bytes();
         let open = self.staged.open.as_ref();
         if open.is_some_and(|open| open.builder.size_bytes() + bytes > MQTT_BATCH_BYTES_MAX) {
@@ -303,16 +350,7 @@ impl Writer {
             }
         }
 
-        let end = self.staged_end();
-        let stamps = self.settings.timestamp_type == TimestampType::LogAppendTime;
-        let appended = Appended {
-            base_offset: offset,
-            last_offset: Offset(end.0 - 1),
-            log_append_time: stamps.then_some(TimestampMs(core.wall_ms)),
-            log_start: Offset::ZERO,
-            duplicate: false,
-        };
-        self.push_ticket(caller, appended, end);
+        offset
     }
 
     /// Turns the waiting MQTT records into a batch.
@@ -325,12 +363,14 @@ impl Writer {
             .as_ref()
             .expect("appends are staged only while there is an active segment");
         let epoch = active.segment.epoch;
+
         let batch = open
             .builder
             .finish()
             .expect("the batch is not empty, and its size was checked for each record");
         let batch = self.staged.recycle(batch);
         let mut batch = self.compressed(core, batch);
+
         stamp(&mut batch, open.base, epoch);
         let mut header = BatchHeader::parse(&batch).expect("the batch was just built");
         self.stamp_time(core, &mut batch, &mut header);
