@@ -1,10 +1,14 @@
 //! A follower is offered every record once and in order, and keeps no state where it is at the tail.
 
+use std::{ops::Range, time::Duration};
+
+use mainstem_metadata::Image;
 use mainstem_record::PartitionIndex;
 use proptest::prelude::*;
 use uuid::Uuid;
 
 use super::*;
+use crate::TopicTails;
 
 const PARTITIONS: usize = 3;
 const TOPIC: TopicId = TopicId(Uuid::nil());
