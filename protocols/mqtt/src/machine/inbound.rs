@@ -139,6 +139,8 @@ impl Inbound {
         at_least_once + self.exchanges.len()
     }
 
+    /// Passes a client's PUBLISH to the broker, and reserves its place in the order of the
+    /// acknowledgements.
     pub(super) fn publish<D>(
         &mut self,
         options: &Options,
@@ -147,53 +149,22 @@ impl Inbound {
     ) -> Result<(), DecodeError> {
         let topic = self.resolve_topic(options, &publish)?;
         let Some(id) = publish.packet_id else {
-            if options.payload_format_checked && !publish.is_payload_format_kept() {
-                let reason = ReasonCode::PAYLOAD_FORMAT_INVALID;
-                return Err(DecodeError::new(
-                    reason,
-                    "payload format invalid: not valid UTF-8",
-                ));
-            }
-            effects.push(Effect::Publish(to_inbound_publish(topic, publish, None)));
-            return Ok(());
+            return publish_qos0(options, topic, publish, effects);
         };
 
-        let open = (publish.qos == QoS::ExactlyOnce)
-            .then(|| self.exchanges.get(&id))
-            .flatten();
-        let is_resumed = open.is_some_and(|exchange| exchange.phase == ExchangePhase::Resumed);
-        if open.is_some() && !is_resumed {
-            return self.publish_again(id, effects);
-        }
-
-        self.take_quota()?;
         let kind = if publish.qos == QoS::ExactlyOnce {
-            if !is_resumed && self.exchanges.len() >= self.awaiting_rel_max {
-                let reason = ReasonCode::QUOTA_EXCEEDED;
-                return Err(DecodeError::new(
-                    reason,
-                    "too many QoS 2 messages awaiting PUBREL",
-                ));
+            if self.is_repeat(id) {
+                return self.publish_again(id, effects);
             }
-            let exchange = Exchange {
-                phase: ExchangePhase::Publishing,
-                counted: true,
-            };
-            self.exchanges.insert(id, exchange);
-            self.waiting_qos2 += 1;
+            self.open_exchange(id)?;
             PendingAckKind::ExactlyOnce
         } else {
+            self.take_quota()?;
             PendingAckKind::AtLeastOnce
         };
+        let receipt = self.queue_ack(kind, id);
 
-        let receipt = Receipt(self.first_receipt + self.waiting.len() as u64);
-        self.waiting.push_back(PendingAck {
-            kind,
-            id,
-            outcome: None,
-        });
-
-        if options.payload_format_checked && !publish.is_payload_format_kept() {
+        if has_invalid_payload(options, &publish) {
             let invalid = to_inbound_publish(topic, publish, Some(receipt));
             effects.push(Effect::InvalidPayload(invalid));
             let rejection = Err(ReasonCode::PAYLOAD_FORMAT_INVALID);
@@ -206,6 +177,45 @@ impl Inbound {
             Some(receipt),
         )));
         Ok(())
+    }
+
+    /// Whether a QoS 2 PUBLISH repeats one that must not reach the broker again.
+    fn is_repeat(&self, id: PacketId) -> bool {
+        self.exchanges
+            .get(&id)
+            .is_some_and(|exchange| exchange.phase != ExchangePhase::Resumed)
+    }
+
+    /// Opens the exchange of a QoS 2 PUBLISH, or continues one that an earlier connection opened.
+    fn open_exchange(&mut self, id: PacketId) -> Result<(), DecodeError> {
+        self.take_quota()?;
+        if self.exchanges.len() >= self.awaiting_rel_max && !self.exchanges.contains_key(&id) {
+            let reason = ReasonCode::QUOTA_EXCEEDED;
+            return Err(DecodeError::new(
+                reason,
+                "too many QoS 2 messages awaiting PUBREL",
+            ));
+        }
+
+        let exchange = Exchange {
+            phase: ExchangePhase::Publishing,
+            counted: true,
+        };
+        self.exchanges.insert(id, exchange);
+        self.waiting_qos2 += 1;
+        Ok(())
+    }
+
+    /// Queues an acknowledgement, and returns the receipt under which it awaits the broker's result.
+    #[inline]
+    fn queue_ack(&mut self, kind: PendingAckKind, id: PacketId) -> Receipt {
+        let receipt = Receipt(self.first_receipt + self.waiting.len() as u64);
+        self.waiting.push_back(PendingAck {
+            kind,
+            id,
+            outcome: None,
+        });
+        receipt
     }
 
     /// Counts a publish against the Receive Maximum. Only version 5 clients know that limit, so
@@ -438,6 +448,32 @@ impl Inbound {
             effects.push(ack(AckKind::PubComp, id, reason));
         }
     }
+}
+
+/// Passes a QoS 0 PUBLISH to the broker. No acknowledgement can report an invalid payload, so such
+/// a payload ends the connection.
+#[inline]
+fn publish_qos0<D>(
+    options: &Options,
+    topic: TopicName,
+    publish: Publish,
+    effects: &mut Vec<Effect<D>>,
+) -> Result<(), DecodeError> {
+    if has_invalid_payload(options, &publish) {
+        let reason = ReasonCode::PAYLOAD_FORMAT_INVALID;
+        return Err(DecodeError::new(
+            reason,
+            "payload format invalid: not valid UTF-8",
+        ));
+    }
+
+    effects.push(Effect::Publish(to_inbound_publish(topic, publish, None)));
+    Ok(())
+}
+
+#[inline]
+fn has_invalid_payload(options: &Options, publish: &Publish) -> bool {
+    options.payload_format_checked && !publish.is_payload_format_kept()
 }
 
 fn to_inbound_publish(

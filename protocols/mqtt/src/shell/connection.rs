@@ -416,6 +416,11 @@ impl<'s> Shell<'s> {
             return false;
         }
 
+        self.poll_reports(task) && self.write_ready_messages()
+    }
+
+    /// Applies the reports that the broker has answered. Returns `false` if a report has failed.
+    fn poll_reports(&mut self, task: &mut TaskContext<'_>) -> bool {
         while let Some(result) = self.outbound.poll_round(task, self.session) {
             match result {
                 Ok(round) => {
@@ -433,7 +438,12 @@ impl<'s> Shell<'s> {
             }
             self.carry_out();
         }
+        true
+    }
 
+    /// Encodes the messages that the broker has recorded as in flight, or that need no record, as
+    /// far as the output and the quota allow. Returns whether there was any.
+    fn write_ready_messages(&mut self) -> bool {
         let mut progress = false;
         let mut bytes = Tally::new(Rate::ConsumedBytes);
         let now = self.deadlines.now;

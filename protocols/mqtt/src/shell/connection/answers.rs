@@ -52,7 +52,7 @@ impl Shell<'_> {
                 publish,
                 began,
                 is_appended,
-                status: ticket.take().map_or(Status::Following, Status::Pending),
+                status: ticket.take().map_or(Status::InSameAppend, Status::Pending),
             });
         }
 

@@ -166,20 +166,25 @@ impl Shell<'_> {
                 metrics.fetched(message.delivery.message.payload.len());
                 self.tap().sent(message);
             }
-            Err(unsent) => {
-                self.context.metrics.unsent(unsent.label());
-                self.tap().unsent(message, unsent.label());
-                tracing::warn!(
-                    client_id = %self.session.client_id(),
-                    reason = unsent.label(),
-                    topic = message.delivery.message.topic.as_str(),
-                    "dropped message for mqtt subscriber"
-                );
-                if let Some(id) = message.packet_id {
-                    self.machine.abandon(id, &mut self.effects);
-                    self.carry_out();
-                }
-            }
+            Err(unsent) => self.drop_unsent(message, unsent),
+        }
+    }
+
+    /// Reports a message that cannot be sent to this client, and ends the message's exchange.
+    #[cold]
+    fn drop_unsent(&mut self, message: &SendPublish<Delivery>, unsent: deliver::Unsent) {
+        self.context.metrics.unsent(unsent.label());
+        self.tap().unsent(message, unsent.label());
+        tracing::warn!(
+            client_id = %self.session.client_id(),
+            reason = unsent.label(),
+            topic = message.delivery.message.topic.as_str(),
+            "dropped message for mqtt subscriber"
+        );
+
+        if let Some(id) = message.packet_id {
+            self.machine.abandon(id, &mut self.effects);
+            self.carry_out();
         }
     }
 }

@@ -107,7 +107,7 @@ impl Shell<'_> {
                 break;
             }
             progress = true;
-            self.decode_followers(&mut tallies);
+            self.decode_rest_of_burst(&mut tallies);
         }
 
         for tally in &mut tallies {
@@ -139,7 +139,7 @@ impl Shell<'_> {
 
     /// Decodes the publishes that can join the burst. A bad one ends the connection only after the
     /// earlier ones are enqueued.
-    fn decode_followers(&mut self, tallies: &mut [Tally; 2]) {
+    fn decode_rest_of_burst(&mut self, tallies: &mut [Tally; 2]) {
         while self
             .input
             .first_byte()

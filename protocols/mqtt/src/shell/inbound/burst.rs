@@ -36,9 +36,9 @@ pub(crate) struct Burst {
 }
 
 /// The publishes after the first, each converted only when the broker takes it.
-struct Followers<'a> {
+struct RestOfBurst<'a> {
     rest: vec_deque::Iter<'a, InboundPublish>,
-    /// The topic of the previous follower. A topic that repeats is not validated as UTF-8 again.
+    /// The topic of the previous publish. A topic that repeats is not validated as UTF-8 again.
     topic: &'a str,
 }
 
@@ -87,12 +87,12 @@ impl Burst {
         let mut rest = self.publishes.iter();
         let first = rest.next()?;
         let mut publish = to_broker_publish_in(first, SPARE_TOPIC.take());
-        let result = session.try_publish_burst(&mut publish, Followers::new(rest));
+        let result = session.try_publish_burst(&mut publish, RestOfBurst::new(rest));
         SPARE_TOPIC.set(publish.topic);
         result
     }
 
-    /// Enqueues the first PUBLISH, and any followers that the broker stores with it.
+    /// Enqueues the first PUBLISH, and those behind it that the broker stores in the same append.
     ///
     /// A transient failure is retried here only for QoS 0. Other publishes are retried once the
     /// results of earlier publishes are known ([`super::Inbound::hold_back`]). `tried` is the
@@ -113,7 +113,7 @@ impl Burst {
                 Some(result) => result,
                 None => {
                     let first = to_broker_publish(first);
-                    session.publish_burst(first, Followers::new(rest)).await
+                    session.publish_burst(first, RestOfBurst::new(rest)).await
                 }
             };
             match result {
@@ -132,15 +132,15 @@ impl Burst {
     }
 }
 
-// === impl Followers ===
+// === impl RestOfBurst ===
 
-impl<'a> Followers<'a> {
+impl<'a> RestOfBurst<'a> {
     fn new(rest: vec_deque::Iter<'a, InboundPublish>) -> Self {
         Self { rest, topic: "" }
     }
 }
 
-impl<'a> Iterator for Followers<'a> {
+impl<'a> Iterator for RestOfBurst<'a> {
     type Item = Follower<'a>;
 
     fn next(&mut self) -> Option<Follower<'a>> {
@@ -160,4 +160,4 @@ impl<'a> Iterator for Followers<'a> {
     }
 }
 
-impl ExactSizeIterator for Followers<'_> {}
+impl ExactSizeIterator for RestOfBurst<'_> {}

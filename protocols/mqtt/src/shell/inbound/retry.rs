@@ -42,7 +42,7 @@ pub(crate) enum Status {
     /// The result is not yet known.
     Pending(PublishTicket),
     /// The PUBLISH was appended with the previous ticket, and shares that ticket's result.
-    Following,
+    InSameAppend,
     /// The result is known, and waits for older tickets to be answered.
     Done(Result<(), PublishError>),
 }
@@ -132,8 +132,8 @@ impl<'s> Inbound<'s> {
         }
     }
 
-    /// Polls the ticket at `index`, and stores the result as the status of that ticket and of its
-    /// followers.
+    /// Polls the ticket at `index`, and stores the result as the status of that ticket and of the
+    /// other publishes in its append.
     fn poll_status(
         &mut self,
         index: usize,
@@ -144,8 +144,9 @@ impl<'s> Inbound<'s> {
         if !matches!(status, Status::Done(_)) {
             *status = Status::Done(result.clone());
             let behind = self.tickets.range_mut(index + 1..);
-            for follower in behind.take_while(|ticket| matches!(ticket.status, Status::Following)) {
-                follower.status = Status::Done(result.clone());
+            for joined in behind.take_while(|ticket| matches!(ticket.status, Status::InSameAppend))
+            {
+                joined.status = Status::Done(result.clone());
             }
         }
         Some(result)
@@ -188,7 +189,7 @@ impl Status {
     fn poll(&mut self, task: &mut TaskContext<'_>) -> Option<Result<(), PublishError>> {
         let poll = match self {
             Self::Pending(ticket) => Pin::new(ticket).poll(task),
-            Self::Following => Poll::Pending,
+            Self::InSameAppend => Poll::Pending,
             Self::Done(result) => Poll::Ready(result.clone()),
         };
         match poll {
