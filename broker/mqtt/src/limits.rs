@@ -71,7 +71,7 @@ pub(crate) const RETAINED_OVERTAKERS_MAX: usize = 16_384;
 
 /// The maximum unanswered QoS 2 publishes of one connection. This is half of the sequences that a
 /// partition's producer state holds per session, so the partition recognises every publish whose
-/// intent is not marked as stored (`session/connection/inbound.rs`).
+/// intent is not marked as stored (`session/connection/qos2.rs`).
 pub const QOS2_UNANSWERED_MAX: usize = 64;
 
 /// The maximum number of QoS 2 publishes of one session that may await PUBREL, while some node's

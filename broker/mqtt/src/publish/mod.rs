@@ -276,6 +276,18 @@ impl Destination {
     }
 }
 
+// === impl RoutedAccess ===
+
+impl RoutedAccess {
+    /// Returns the partition, if its appends wait in a forwarding queue for the leader.
+    pub(crate) fn forwarded(&self) -> Option<PartitionId> {
+        match &self.access {
+            PartitionAccess::Remote(forwarder, _) => Some(forwarder.id()),
+            PartitionAccess::Local(..) => None,
+        }
+    }
+}
+
 // === impl Publisher ===
 
 impl Publisher {

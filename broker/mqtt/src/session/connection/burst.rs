@@ -24,16 +24,16 @@ const UNHURRIED_GAP_MS: i64 = 100;
 
 impl Session {
     /// Batches the publishes that a client sent right after `first` into `append`, which holds
-    /// `first`. The batch ends before the first of `followers` that fails a check or goes to
+    /// `first`. The batch ends before the first publish of `rest` that fails a check or goes to
     /// another partition. Returns the number of publishes in the append.
-    pub(crate) fn extend<'a>(
+    pub(crate) fn join_burst<'a>(
         &self,
         append: &mut Append,
         first: &Publish,
         destination: &Destination,
-        followers: impl ExactSizeIterator<Item = Follower<'a>>,
+        rest: impl ExactSizeIterator<Item = Follower<'a>>,
     ) -> usize {
-        let count_max = followers.len() + 1;
+        let count_max = rest.len() + 1;
         let Append::Record {
             ref record,
             attributes,
@@ -61,20 +61,20 @@ impl Session {
         let mut records = None;
         // The topic that was checked last, and that topic's destination.
         let mut last: Option<(&str, Destination)> = None;
-        for follower in followers {
-            if last.as_ref().is_none_or(|last| last.0 != follower.topic) {
-                let joined = self.joins(follower.topic, first.qos, destination, partition);
-                last = joined.map(|destination| (follower.topic, destination));
+        for publish in rest {
+            if last.as_ref().is_none_or(|last| last.0 != publish.topic) {
+                let joined = self.joins(publish.topic, first.qos, destination, partition);
+                last = joined.map(|destination| (publish.topic, destination));
             }
             let Some((_, own)) = &last else { break };
 
-            if follower.payload.len() > BURST_BYTES_MAX
-                || own.has_costly_check(follower.payload)
-                || !follower.properties.describe(follower.payload)
+            if publish.payload.len() > BURST_BYTES_MAX
+                || own.has_costly_check(publish.payload)
+                || !publish.properties.describe(publish.payload)
             {
                 break;
             }
-            let Ok(stored) = publisher.try_payload(own, follower.payload, false) else {
+            let Ok(stored) = publisher.try_payload(own, publish.payload, false) else {
                 break;
             };
 
@@ -82,11 +82,11 @@ impl Session {
                 EncodedRecords::starting_with(record, count_max, BURST_BYTES_MAX)
             });
             let message = Encode {
-                key: own.key(follower.topic),
-                payload: follower.payload,
+                key: own.key(publish.topic),
+                payload: publish.payload,
                 qos: first.qos,
                 retain: false,
-                properties: &follower.properties,
+                properties: &publish.properties,
                 client_id: self.client_id(),
                 user,
                 always_names_user,

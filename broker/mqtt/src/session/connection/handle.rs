@@ -15,7 +15,7 @@ use mainstem_metadata::FeatureLevel;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{RwLock, mpsc};
 
-use super::{Connections, events::SessionEvent, inbound::QueuedQos2, route_memo::RouteMemo};
+use super::{Connections, events::SessionEvent, qos2::QueuedQos2, route_memo::RouteMemo};
 use crate::{
     limits::APPLY_WAIT,
     mount::MountPoint,
@@ -171,17 +171,17 @@ impl Session {
     }
 
     /// Handles a PUBLISH as [`Session::publish`] does, and batches it with the publishes that the
-    /// client sent next (`followers`), as long as those fit the same append.
+    /// client sent next (`rest`), as long as those fit the same append.
     /// [`PublishTicket::count`] reports the number of publishes taken.
     ///
     /// # Errors
-    /// The errors of `first`. No follower is taken after an error.
+    /// The errors of `first`. No publish of `rest` is taken after an error.
     pub fn publish_burst<'a>(
         &self,
         first: Publish,
-        followers: impl ExactSizeIterator<Item = Follower<'a>>,
+        rest: impl ExactSizeIterator<Item = Follower<'a>>,
     ) -> impl Future<Output = Result<PublishTicket, PublishError>> {
-        self.publish_inner(first, followers)
+        self.publish_inner(first, rest)
     }
 
     /// Handles a PUBREL, and returns whether the packet id was known. On return the packet id is

@@ -11,6 +11,7 @@ pub(crate) mod handle;
 pub(crate) mod import;
 mod inbound;
 mod obstruction;
+mod qos2;
 mod relief;
 mod reports;
 mod resume;

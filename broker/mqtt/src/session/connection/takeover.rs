@@ -4,11 +4,18 @@
 
 use std::sync::atomic::Ordering;
 
+use mainstem_broker_mapping::QoS;
 use mainstem_broker_mqtt_base::PublishError;
-use mainstem_record::{BrokerId, PartitionId};
+use mainstem_record::BrokerId;
 
 use super::handle::Session;
-use crate::session::state::{SessionState, order::Pending};
+use crate::{
+    publish::Destination,
+    session::state::{
+        SessionState,
+        order::{AppendTurn, Pending},
+    },
+};
 
 // === impl Session ===
 
@@ -49,7 +56,8 @@ impl Session {
         state.moved_to()
     }
 
-    /// Whether a publish may have to wait in [`Session::follow`] or [`Session::confirm_after_stall`].
+    /// Whether a publish may have to wait in [`Session::wait_for_earlier`], or for the
+    /// confirmation in [`Session::take_turn`].
     pub(crate) fn may_wait_for_takeover(&self) -> bool {
         let stall = self.connections.sessions.last_stall();
         let mut earlier = self.earlier.iter();
@@ -57,17 +65,25 @@ impl Session {
             || self.confirmed_stall.load(Ordering::Relaxed) != stall
     }
 
-    /// Waits until a publish to `topic` in `partition` may follow the appends and wills of earlier
-    /// connections.
-    pub(crate) async fn follow(&self, earlier: &Pending, topic: &str, partition: PartitionId) {
+    /// Waits until a publish to `topic` at `destination` may follow the appends and wills of
+    /// earlier connections.
+    pub(crate) async fn wait_for_earlier(
+        &self,
+        earlier: &Pending,
+        topic: &str,
+        destination: &Destination,
+    ) {
         if earlier.done.is_cancelled() {
             return;
         }
+
         let core = &self.connections.core;
         let left = earlier.overdue_at.saturating_sub(core.env.now());
         if !left.is_zero() && core.env.timeout(left, earlier.wait()).await.is_ok() {
             return;
         }
+
+        let partition = destination.partition_id(topic);
         let due_wills = self.entry.state.lock().due_wills().to_vec();
         let is_behind_a_will = due_wills.iter().any(|due| {
             let publisher = &self.connections.publisher;
@@ -79,14 +95,21 @@ impl Session {
         }
     }
 
-    /// Confirms that this node still owns the session, if the node's process was paused since this
-    /// connection's last check. Fails if another node has claimed the session meanwhile.
-    pub(crate) async fn confirm_after_stall(&self) -> Result<(), PublishError> {
+    /// Waits for a publish's place in the order of the connection's appends, which the publish
+    /// holds until it is enqueued. Fails if the connection or the node has lost the session.
+    pub(crate) async fn take_turn(&self, qos: QoS) -> Result<AppendTurn, PublishError> {
+        self.connections.core.env.clocks_compared().await;
+
+        // Another node may have claimed the session while this node's process was paused.
         let stall = self.connections.sessions.last_stall();
         if self.confirmed_stall.load(Ordering::Relaxed) != stall {
             Box::pin(self.connections.claims.confirm_claim(&self.entry)).await?;
             self.confirmed_stall.store(stall, Ordering::Relaxed);
         }
-        Ok(())
+
+        let turn = self.appends().turn(qos).await;
+        // A takeover from here on waits for this publish.
+        self.check_owner()?;
+        Ok(turn)
     }
 }
