@@ -4,10 +4,10 @@
 //! So a read is handed over in rounds, and the dispatcher lets the woken connections run before the
 //! next round. The dispatcher never waits for a client.
 
-use std::{ops::ControlFlow, sync::Arc};
+use std::{ops::Range, sync::Arc};
 
 use mainstem_broker_core::{
-    ErrorCode,
+    ErrorCode, Isolation,
     routing::{Omitted, Reader},
 };
 use mainstem_broker_follower::TailPosition;
@@ -105,6 +105,16 @@ enum FollowEnd {
     Moved,
 }
 
+/// The result of handling one read of the log.
+enum ReadResult {
+    /// The records that were read are delivered, or counted as lost.
+    Done,
+    /// The read must be repeated.
+    Repeat,
+    /// The reader is no longer usable.
+    End(FollowEnd),
+}
+
 // === impl MatchedRecord ===
 
 impl<'a> MatchedRecord<'a> {
@@ -178,42 +188,25 @@ impl Dispatcher {
         }
     }
 
+    /// Reads and delivers the partition's records through `reader`, and waits for more, for as long
+    /// as that reader is usable.
     async fn follow(&mut self, reader: &Reader) -> FollowEnd {
-        let deliverer = self.deliverer.clone();
-        let core = &deliverer.core;
-        let id = self.tail.partition();
-
         // Subscribe before reading the ends, so that no change is missed.
         let _subscription = reader.subscribe_partial(&self.notify);
-        // Cache the isolation level by metadata version. Otherwise all partitions of a topic would
-        // take the lock of the topic's config.
-        let mut known_isolation: Option<(u64, _)> = None;
+        let mut known_isolation = None;
 
         loop {
-            let ends = reader.ends();
-            let from = self.tail.done();
-            self.tail.set_known_end(ends.committed_end);
-            let version = {
-                let image = core.image();
-                self.tail.learn_gaps(&image, from..ends.committed_end);
-                image.version
-            };
-
-            known_isolation.take_if(|&mut (at, _)| at != version);
-            let resolve = || (version, deliverer.isolation_of(id));
-            let (_, isolation) = *known_isolation.get_or_insert_with(resolve);
-            let end = self.horizon.advance(&ends, isolation, &self.tail);
-
-            if from < end {
+            let (unread, isolation) = self.deliverable_range(reader, &mut known_isolation);
+            if !unread.is_empty() {
                 if self.stop.is_cancelled() {
                     return FollowEnd::Over;
                 }
 
                 let read = Read {
-                    from,
+                    from: unread.start,
                     bytes_max: FOLLOW_READ_BYTES,
                     at_least_one_batch: true,
-                    end,
+                    end: unread.end,
                 };
                 let partial = if std::mem::take(&mut self.needs_omitted) {
                     None
@@ -225,13 +218,17 @@ impl Dispatcher {
                     None => (reader.read_isolated(read, isolation).await, None),
                 };
 
-                match self.handle(reader, found, omitted.as_deref()).await {
-                    ControlFlow::Break(end) => return end,
-                    ControlFlow::Continue(false) => continue,
-                    ControlFlow::Continue(true) => {}
+                let result = match found {
+                    Ok(chunk) => self.deliver(&chunk, omitted.as_deref()).await,
+                    Err(error) => self.recover(reader, error).await,
+                };
+                match result {
+                    ReadResult::Done => {}
+                    ReadResult::Repeat => continue,
+                    ReadResult::End(end) => return end,
                 }
 
-                if self.tail.done() > from {
+                if self.tail.done() > unread.start {
                     // At the end of the log the dispatcher waits anyway, and need not yield.
                     if self.tail.done() < isolation.end_of(&reader.ends()) {
                         tokio::task::yield_now().await;
@@ -240,7 +237,7 @@ impl Dispatcher {
                 }
 
                 // The read made no progress, which must not become a busy loop.
-                self.tail.set_known_end(from);
+                self.tail.set_known_end(unread.start);
             }
 
             match self
@@ -255,56 +252,86 @@ impl Dispatcher {
         }
     }
 
-    /// Delivers the records of a log read to subscribers, or handles the read's error. Returns
-    /// `Continue(false)` if the read must be repeated, and `Break` if the reader is no longer
-    /// usable.
-    async fn handle(
+    /// Updates the tail from the partition's ends. Returns the offsets that may be delivered now,
+    /// and the isolation level at which to read them.
+    ///
+    /// `known_isolation` caches that level by metadata version. Otherwise all partitions of a topic
+    /// would take the lock of the topic's config.
+    fn deliverable_range(
         &mut self,
         reader: &Reader,
-        found: Result<Chunk, ReadError>,
-        omitted: Option<&Omitted>,
-    ) -> ControlFlow<FollowEnd, bool> {
+        known_isolation: &mut Option<(u64, Isolation)>,
+    ) -> (Range<Offset>, Isolation) {
+        let ends = reader.ends();
+        let from = self.tail.done();
+        self.tail.set_known_end(ends.committed_end);
+        let version = {
+            let image = self.deliverer.core.image();
+            self.tail.learn_gaps(&image, from..ends.committed_end);
+            image.version
+        };
+
+        known_isolation.take_if(|&mut (at, _)| at != version);
+        let resolve = || (version, self.deliverer.isolation_of(self.tail.partition()));
+        let (_, isolation) = *known_isolation.get_or_insert_with(resolve);
+
+        let end = self.horizon.advance(&ends, isolation, &self.tail);
+        (from..end, isolation)
+    }
+
+    /// Delivers the records of a log read to subscribers, once this node knows the routes by which
+    /// the records were stored.
+    async fn deliver(&mut self, chunk: &Chunk, omitted: Option<&Omitted>) -> ReadResult {
         let id = self.tail.partition();
         let from = self.tail.done();
-        match found {
-            Ok(chunk) => {
-                let known = self.deliverer.core.image().version;
-                if !self.deliverer.router.knows_changes(id, known).await {
-                    self.deliverer.core.env.sleep(RETRY_PAUSE).await;
-                    return ControlFlow::Continue(false);
-                }
+        let known = self.deliverer.core.image().version;
+        if !self.deliverer.router.knows_changes(id, known).await {
+            self.deliverer.core.env.sleep(RETRY_PAUSE).await;
+            return ReadResult::Repeat;
+        }
 
-                if self.dispatch(&chunk, omitted).await.is_none() {
-                    self.deliverer.metrics.partial_reads_repeated.inc();
-                    self.needs_omitted = true;
-                    return ControlFlow::Continue(false);
-                }
+        if self.dispatch(chunk, omitted).await.is_none() {
+            self.deliverer.metrics.partial_reads_repeated.inc();
+            self.needs_omitted = true;
+            return ReadResult::Repeat;
+        }
 
-                if omitted.is_some() {
-                    self.deliverer.metrics.partial_reads_used.inc();
-                } else {
-                    self.sketch.add(&self.deliverer.core, id, from, &chunk);
-                }
-            }
-            Err(ReadError::OutOfRange { log_start, .. }) => {
+        if omitted.is_some() {
+            self.deliverer.metrics.partial_reads_used.inc();
+        } else {
+            self.sketch.add(&self.deliverer.core, id, from, chunk);
+        }
+        ReadResult::Done
+    }
+
+    /// Handles a failed read: skips the records that are lost, or pauses before a retry.
+    async fn recover(&mut self, reader: &Reader, error: ReadError) -> ReadResult {
+        let from = self.tail.done();
+        match error {
+            ReadError::OutOfRange { log_start, .. } => {
                 self.pass(log_start.max(from), Lost::Retention);
+                ReadResult::Done
             }
-            Err(ReadError::Damaged { end, .. }) => self.pass(end.max(from.next()), Lost::Damage),
-            Err(ReadError::Removed) => return ControlFlow::Break(FollowEnd::Over),
-            Err(error @ (ReadError::NotHeld { .. } | ReadError::Io(_))) => {
+            ReadError::Damaged { end, .. } => {
+                self.pass(end.max(from.next()), Lost::Damage);
+                ReadResult::Done
+            }
+            ReadError::Removed => ReadResult::End(FollowEnd::Over),
+            ReadError::NotHeld { .. } | ReadError::Io(_) => {
                 tracing::warn!(
-                    partition = %self.deliverer.core.partition_name(id),
+                    partition = %self.deliverer.core.partition_name(self.tail.partition()),
                     %error,
                     "failed to read partition for mqtt delivery; retrying"
                 );
                 self.deliverer.core.env.sleep(RETRY_PAUSE).await;
-                if !reader.is_current() {
-                    return ControlFlow::Break(FollowEnd::Moved);
+
+                if reader.is_current() {
+                    ReadResult::Repeat
+                } else {
+                    ReadResult::End(FollowEnd::Moved)
                 }
-                return ControlFlow::Continue(false);
             }
         }
-        ControlFlow::Continue(true)
     }
 
     /// Moves the dispatcher forward to offset `to`, and counts the skipped records as lost to

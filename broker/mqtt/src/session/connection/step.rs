@@ -5,6 +5,7 @@ use std::{future::poll_fn, ops::ControlFlow, time::Duration};
 
 use mainstem_broker_mapping::QoS;
 use mainstem_broker_mqtt_base::drops::Dropped;
+use parking_lot::MutexGuard;
 
 use super::{catch_up::CatchUp, events::SessionEvent, handle::Session};
 use crate::session::{
@@ -60,13 +61,7 @@ impl Session {
                 match self.step(window, bytes_max) {
                     Step::Event(event) => return event,
                     Step::Chore(Chore::Read(job)) => self.start_read(job),
-                    Step::Chore(Chore::Skipped(count)) => {
-                        let metrics = &self.connections.metrics;
-                        metrics
-                            .drops
-                            .record(Dropped::Backlog, self.client_id(), count, &"oldest");
-                        self.connections.sessions.mark_dirty(&self.entry);
-                    }
+                    Step::Chore(Chore::Skipped(count)) => self.count_skipped(count),
                     Step::Chore(Chore::Retained(phase)) => {
                         Box::pin(self.queue_retained(&phase)).await;
                         tokio::task::yield_now().await;
@@ -107,6 +102,13 @@ impl Session {
         catch_up.start(job);
     }
 
+    /// Counts the oldest messages that the limits on the backlog have dropped.
+    fn count_skipped(&self, count: u64) {
+        let drops = &self.connections.metrics.drops;
+        drops.record(Dropped::Backlog, self.client_id(), count, &"oldest");
+        self.connections.sessions.mark_dirty(&self.entry);
+    }
+
     async fn queue_retained(&self, phase: &Phase) {
         let walker = Walker {
             core: &self.connections.core,
@@ -138,6 +140,8 @@ impl Session {
         }
     }
 
+    /// Grants the window, fills the inbox, and takes the messages that may be sent. A stage that
+    /// finds other work returns that work instead.
     fn step(&self, window: usize, bytes_max: usize) -> Step {
         let env = &self.connections.core.env;
         let mut guard = self.entry.state.lock();
@@ -158,11 +162,7 @@ impl Session {
         }
 
         if !state.is_persistent() && state.inbox().is_too_slow() {
-            if state.lift_window() {
-                return Step::Again;
-            }
-            self.connections.metrics.drops.slow_consumers.inc();
-            return Step::Event(SessionEvent::SlowConsumer);
+            return self.slow_consumer_step(state);
         }
 
         let gate = &self.connections.sessions.replays;
@@ -173,18 +173,49 @@ impl Session {
             chore => return Step::Chore(chore),
         };
         if !state.inbox().has_deliverable(window) {
-            if state.may_drop_starts() && self.entry.control.try_lock().is_ok() {
-                return Step::DropStarts;
-            }
-            if state.begin_wait() {
-                return Step::AwaitLane;
-            }
-            return Step::Chore(Chore::Wait(until));
+            return self.idle_step(state, until);
         }
 
+        self.take_deliveries(guard, window, bytes_max)
+    }
+
+    /// Ends the connection of a client that has fallen too far behind, unless a larger window may
+    /// help.
+    #[cold]
+    fn slow_consumer_step(&self, state: &mut SessionState) -> Step {
+        if state.lift_window() {
+            return Step::Again;
+        }
+
+        self.connections.metrics.drops.slow_consumers.inc();
+        Step::Event(SessionEvent::SlowConsumer)
+    }
+
+    /// Returns the step of a session that has nothing to send. A wait ends at `until`, if not before.
+    fn idle_step(&self, state: &mut SessionState, until: Option<Duration>) -> Step {
+        if state.may_drop_starts() && self.entry.control.try_lock().is_ok() {
+            return Step::DropStarts;
+        }
+        if state.begin_wait() {
+            return Step::AwaitLane;
+        }
+        Step::Chore(Chore::Wait(until))
+    }
+
+    /// Takes a batch from the inbox, and removes its denied, expired and stale messages. Those are
+    /// given back or counted after the session's lock is released.
+    fn take_deliveries(
+        &self,
+        mut guard: MutexGuard<'_, SessionState>,
+        window: usize,
+        bytes_max: usize,
+    ) -> Step {
+        let env = &self.connections.core.env;
+        let state = &mut *guard;
         let rules = self.connections.rules.as_deref();
         let batch = state.hand_out(window, bytes_max, &env.timeline(), rules);
         let mut deliveries = batch.deliveries;
+
         let mqtt = &self.connections.core.config.mqtt;
         let lag_ms_max = self.qos0_lag_ms_max(state, &deliveries);
         let excess = (lag_ms_max > 0 && mqtt.qos0_backlog_messages > 0).then(|| {
@@ -192,6 +223,7 @@ impl Session {
             let is_late = |one: &Delivery| time.age_ms(one.message.timestamp_ms) > lag_ms_max;
             state.qos0_excess(&deliveries, mqtt.qos0_backlog_messages, is_late)
         });
+
         let is_excused = state.inbox().is_excused();
         let has_denied = !batch.denied.is_empty();
         let has_replays = state.inbox().replay_filters().len() > 0;

@@ -365,7 +365,6 @@ impl Inbox {
 
     /// Takes the messages that may be sent now: up to `window` of QoS 1 and 2, and QoS 0, until the
     /// batch exceeds `bytes_max`. Expired messages are dropped, and counted in the second value.
-    /// Replays come first in at most every other batch, and take turns among each other.
     pub(crate) fn take(
         &mut self,
         window: usize,
@@ -374,22 +373,7 @@ impl Inbox {
     ) -> (Vec<Delivery>, u64) {
         let mut batch =
             DeliveryBatch::new(window, bytes_max.min(self.flow.next_batch_bytes()), time);
-        if !self.is_replays_turn {
-            self.own.queue.take(&mut batch);
-        }
-        let from_own = batch.taken.len();
-        for replay in &mut self.replays {
-            replay.stream.queue.take(&mut batch);
-            replay.stream.follower.shrink();
-        }
-        if batch.taken.len() > from_own {
-            self.replays.rotate_left(1);
-        }
-        if self.is_replays_turn {
-            self.own.queue.take(&mut batch);
-        }
-        self.own.follower.shrink();
-        self.is_replays_turn = from_own > 0 && !self.replays.is_empty();
+        self.take_from_streams(&mut batch);
 
         for token in &batch.expired {
             self.acknowledge_shared(token);
@@ -404,6 +388,29 @@ impl Inbox {
         self.pause_backlog(true);
         self.settle();
         (batch.taken, batch.expired.len() as u64)
+    }
+
+    /// Fills `batch` from the queues of the plain subscriptions and of the replays. Replays come
+    /// first in at most every other batch, and take turns among each other.
+    fn take_from_streams(&mut self, batch: &mut DeliveryBatch) {
+        if !self.is_replays_turn {
+            self.own.queue.take(batch);
+        }
+
+        let from_own = batch.taken.len();
+        for replay in &mut self.replays {
+            replay.stream.queue.take(batch);
+            replay.stream.follower.shrink();
+        }
+        if batch.taken.len() > from_own {
+            self.replays.rotate_left(1);
+        }
+
+        if self.is_replays_turn {
+            self.own.queue.take(batch);
+        }
+        self.own.follower.shrink();
+        self.is_replays_turn = from_own > 0 && !self.replays.is_empty();
     }
 
     pub(super) fn acknowledge_shared(&self, token: &Token) {
