@@ -7,7 +7,7 @@ use mainstem_broker_security::{MqttRights, PublishKind};
 use mainstem_log::{Ack, Append, Qos2Id};
 use mainstem_metadata::{FeatureLevel, schemas::OnInvalid};
 
-use super::{Check, Destination, PublishAuthor, Publisher};
+use super::{Destination, PublishAuthor, Publisher, check::Check};
 
 impl<'a> PublishAuthor<'a> {
     pub(super) fn of_delayed(envelope: &'a Envelope) -> Self {

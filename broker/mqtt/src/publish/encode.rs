@@ -1,0 +1,108 @@
+//! Encodes a publish as a Kafka record, with the headers that the cluster's feature level and the
+//! configuration call for.
+
+use std::sync::atomic::Ordering;
+
+use mainstem_broker_core::LoginRights;
+use mainstem_broker_mapping::{Encode, HeaderFormat, User, encode_birth, encode_stored, sparkplug};
+use mainstem_broker_mqtt_base::{Publish, PublishError, Rejection};
+use mainstem_config::UserHeader;
+use mainstem_log::{Ack, Append, Qos2Id};
+use mainstem_metadata::FeatureLevel;
+use mainstem_record::TimestampMs;
+
+use super::{Destination, Publisher};
+
+/// The most bytes that a Kafka record adds around the encoded key, value and headers of a publish:
+/// the length, attributes and deltas.
+pub(crate) const RECORD_FRAME_BYTES_MAX: usize = 21;
+
+/// The client that sent a publish, as the record names the client.
+#[derive(Clone, Copy)]
+pub(crate) struct PublishAuthor<'a> {
+    pub(crate) client_id: &'a str,
+    pub(crate) user: Option<&'a User>,
+    pub(crate) login_rights: Option<&'a LoginRights>,
+}
+
+// === impl Publisher ===
+
+impl Publisher {
+    /// Encodes a publish as an append. Fails if the record is too large for the topic.
+    pub(crate) fn append_of(
+        &self,
+        publish: &Publish,
+        destination: &Destination,
+        author: PublishAuthor<'_>,
+        qos2: Option<Qos2Id>,
+        ack: Ack,
+    ) -> Result<Append, PublishError> {
+        let message = Encode {
+            key: destination.key(&publish.topic),
+            payload: &publish.payload,
+            qos: publish.qos,
+            retain: publish.retain,
+            properties: &publish.properties,
+            client_id: author.client_id,
+            user: self.author_of(author.user),
+            always_names_user: self.always_names_user(),
+            login_rights: author.login_rights,
+            qos2,
+        };
+
+        let format = self.header_format();
+        let (record, attributes) = if self.names_user_of_birth(&publish.topic, destination) {
+            encode_birth(format, message, destination.stored())
+        } else {
+            encode_stored(format, &message, destination.stored())
+        };
+        if !destination.takes(record.size_bytes()) {
+            return Err(Rejection::TooLarge.into());
+        }
+
+        let timestamp = TimestampMs(self.core.env.wall_ms());
+        Ok(Append::Record {
+            record,
+            attributes,
+            timestamp,
+            qos2,
+            ack,
+        })
+    }
+
+    /// Returns the header format of new records, which decides the headers that are text.
+    pub(crate) fn header_format(&self) -> HeaderFormat {
+        if self.writes_text_headers.load(Ordering::Relaxed) {
+            return HeaderFormat::at_level_4(self.core.config.mqtt.header_format);
+        }
+        let format = HeaderFormat::of(&self.core);
+        if format > HeaderFormat::Binary {
+            self.writes_text_headers.store(true, Ordering::Relaxed);
+        }
+        format
+    }
+
+    /// Whether the record of every publish names its user.
+    #[inline]
+    pub(crate) fn always_names_user(&self) -> bool {
+        self.core.config.mqtt.header_user == UserHeader::All
+            && self.core.image().feature_level >= FeatureLevel::V6
+    }
+
+    /// Returns the user that a record may name as its publisher, or `None` without security.
+    #[inline]
+    pub(crate) fn author_of<'a>(&'a self, user: Option<&'a User>) -> Option<&'a User> {
+        self.rules.as_ref().map(|rules| rules.author_of(user))
+    }
+
+    /// Whether a publish is a Sparkplug birth whose record must name the user for the certificate.
+    /// A birth never has the user's name alone, because a certificate may be derived from it later.
+    #[inline]
+    fn names_user_of_birth(&self, mqtt_topic: &str, destination: &Destination) -> bool {
+        self.rules.is_some()
+            && sparkplug::is_birth(mqtt_topic)
+            && (self.core.config.mqtt.sparkplug_certificates || self.always_names_user())
+            && !destination.is_dead_letter()
+            && self.core.image().feature_level >= FeatureLevel::V6
+    }
+}
