@@ -43,7 +43,7 @@ async fn start(world: &World, flags: Flags) -> Cluster {
     for (from, to) in [(LEADER, ASKER), (ASKER, LEADER)] {
         world
             .net()
-            .set_link(host(from), host(to), Some(link.clone()));
+            .set_link(host(from), host(to), Some(link));
     }
 
     // The first request dials.
