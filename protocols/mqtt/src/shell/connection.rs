@@ -16,6 +16,7 @@
 
 mod answers;
 mod effects;
+mod leaving;
 mod memory;
 mod packets;
 mod pubrels;
@@ -183,8 +184,19 @@ impl<'s> Shell<'s> {
         shell
     }
 
-    /// Serves the connection until it ends.
+    /// Serves the connection until it ends, and handles the last packets that still count.
     pub(crate) async fn run(&mut self, drain: &CancellationToken) {
+        self.serve(drain).await;
+
+        if self.end == Some(End::Shutdown) {
+            Box::pin(self.finish_if_client_leaves()).await;
+        }
+        if self.may_have_unread_pubrels() {
+            Box::pin(self.note_last_pubrels()).await;
+        }
+    }
+
+    async fn serve(&mut self, drain: &CancellationToken) {
         let mut drained = pin!(drain.cancelled());
         let session = self.session;
         let mut superseded = pin!(session.superseded());
@@ -224,10 +236,6 @@ impl<'s> Shell<'s> {
                 }
             })
             .await;
-        }
-
-        if self.may_have_unread_pubrels() {
-            Box::pin(self.note_last_pubrels()).await;
         }
     }
 

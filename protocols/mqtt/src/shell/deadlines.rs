@@ -225,6 +225,10 @@ impl Deadlines {
         self.drain_until.get_or_insert(self.now + DRAIN_MAX);
     }
 
+    pub(crate) fn cancel_drain(&mut self) {
+        self.drain_until = None;
+    }
+
     pub(crate) fn is_draining(&self) -> bool {
         self.drain_until.is_some()
     }

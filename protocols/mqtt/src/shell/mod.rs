@@ -318,9 +318,6 @@ async fn serve(
     let mut remains = {
         let mut shell = Shell::new(&context, &session, start);
         shell.run(&drain).await;
-        if shell.is_drained() {
-            Box::pin(shell.heed_last_disconnect()).await;
-        }
         shell.settle();
         Box::new(shell.into_ended())
     };

@@ -118,6 +118,33 @@ async fn a_client_that_takes_nothing_is_closed_and_others_are_not() {
 }
 
 #[tokio::test]
+async fn a_client_that_leaves_during_a_drain_keeps_its_last_publish_and_has_no_will() {
+    let mut world = World::new().await;
+    let mut body = string(b"MQTT");
+    body.extend_from_slice(&[4, 0x06, 0, 60]);
+    for field in ["device", "status/device", "lost"] {
+        body.extend_from_slice(&string(field.as_bytes()));
+    }
+    let mut device = world.dial();
+    device.send(&packet(0x10, &body)).await;
+    device.packet().await;
+
+    let drain = std::mem::take(&mut world.drain);
+    let mut watcher = world.dial().enter(4, "watcher").await;
+    watcher.subscribe(4, "status/#", 0).await;
+
+    let last_publish = [string(b"status/device"), b"offline".to_vec()].concat();
+    drain.cancel();
+    device
+        .send(&[packet(0x30, &last_publish), vec![0xE0, 0]].concat())
+        .await;
+    assert!(device.rest().await.is_empty());
+
+    assert_eq!(watcher.packet().await, (0x30, last_publish));
+    watcher.ping().await;
+}
+
+#[tokio::test]
 async fn a_will_is_published_unless_the_client_says_goodbye() {
     let world = World::new().await;
     let mut watcher = world.dial().enter(4, "watcher").await;

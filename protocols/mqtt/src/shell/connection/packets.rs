@@ -1,9 +1,7 @@
 //! Reads and decodes packets, as fast as the broker, the quotas and the node's memory allow.
 
 use std::{
-    future::poll_fn,
     io,
-    pin::pin,
     task::{Context as TaskContext, Poll},
 };
 
@@ -12,12 +10,7 @@ use mainstem_broker::{mqtt_api::EventKind, security::Rate};
 use super::{Shell, takeover::Takeover};
 use crate::{
     codec::{Frame, Packet, packet::PacketType},
-    shell::{
-        deadlines::{DRIBBLE_BYTES, before},
-        end::{CLOSE_STEP_TIMEOUT, End},
-        throttle::Tally,
-        trace, websocket,
-    },
+    shell::{deadlines::DRIBBLE_BYTES, end::End, throttle::Tally, trace, websocket},
 };
 
 /// The maximum number of bytes that are buffered behind a packet that waits, to find packets that
@@ -256,30 +249,6 @@ impl Shell<'_> {
                 Poll::Pending if self.may_have_unread() => return Poll::Pending,
                 Poll::Ready(false) | Poll::Pending => return Poll::Ready(()),
             }
-        }
-    }
-
-    /// Whether the node has ended the connection, to stop or to move the client.
-    pub(crate) fn is_drained(&self) -> bool {
-        self.end == Some(End::Shutdown)
-    }
-
-    /// Lets a DISCONNECT that has already arrived decide the end of a drained connection, so that
-    /// the will is not published. A draining connection handles no packets itself.
-    pub(crate) async fn heed_last_disconnect(&mut self) {
-        let context = self.context;
-        let deadline = context.env.now() + CLOSE_STEP_TIMEOUT;
-        let reading = poll_fn(|task| self.poll_arrived(task));
-        before(&context.env, deadline, pin!(reading)).await;
-
-        let mut frames = self
-            .input
-            .peek(context.packet_bytes_max, PacketType::Disconnect)
-            .into_iter();
-        if let Some(frame) = frames.next() {
-            self.end = None;
-            self.packet(frame);
-            self.end(End::Shutdown);
         }
     }
 

@@ -46,6 +46,10 @@ impl Shell<'_> {
         if matches!(self.takeover, Takeover::None | Takeover::Moving) {
             return Poll::Pending;
         }
+        if self.deadlines.is_draining() {
+            // The drain ends sooner than the new connection's wait, and looks for a DISCONNECT.
+            return Poll::Pending;
+        }
         if !tokio::task::coop::has_budget_remaining() {
             // The stream may only have yielded to other tasks.
             task.waker().wake_by_ref();
