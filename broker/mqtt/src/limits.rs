@@ -138,8 +138,8 @@ pub(crate) const ENDINGS_WAIT: Duration = Duration::from_secs(3);
 /// session anyway.
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The number of release requests that a node has in flight. Well below the call limit of one RPC
-/// connection.
+/// The number of release requests that a node has in flight to one other node. Well below the call
+/// limit of one RPC connection.
 pub(crate) const RELEASES_AT_ONCE: usize = 64;
 
 /// The number of CONNECTs that claim and store their sessions at one time. The partitions of

@@ -8,10 +8,13 @@ use std::{
 
 use futures_util::{FutureExt, future::join_all};
 use mainstem_broker_core::Protocol;
-use mainstem_record::PartitionIndex;
+use mainstem_record::{BrokerId, PartitionIndex};
 
 use super::{cluster::Cluster, *};
-use crate::{limits::CLAIM_SLOTS, session::lifecycle::connect_queue::ConnectQueue};
+use crate::{
+    limits::{CLAIM_SLOTS, RELEASES_AT_ONCE},
+    session::lifecycle::connect_queue::ConnectQueue,
+};
 
 /// The slots of each partition of `__mqtt_sessions`, which has two partitions in these tests.
 const SLOTS: usize = CLAIM_SLOTS / 2;
@@ -221,7 +224,7 @@ async fn wait_for_another_nodes_release_holds_no_slot_and_can_be_cancelled() {
     let _old = connect_all(old, &clients).await;
     let owners = &new.connections.sessions.owners;
     owners.apply_all_committed().await.expect("applied");
-    owners.releases.forget_permits(usize::MAX);
+    owners.release_turns(BrokerId(1)).forget_permits(usize::MAX);
 
     let _takeovers = begin_all(new, &clients[1..]);
     assert_eq!(waiting(new), 0);
@@ -233,6 +236,22 @@ async fn wait_for_another_nodes_release_holds_no_slot_and_can_be_cancelled() {
     let result = env.timeout(Duration::from_secs(20), cancelled).await;
     let error = result.expect("the wait ends").err();
     assert_eq!(error, Some(ConnectError::Unavailable));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn release_keeps_its_turn_after_its_connect_has_gone() {
+    let cluster = Box::pin(Cluster::start()).await;
+    let (old, new) = (&cluster.nodes[&1].mqtt, &cluster.nodes[&2].mqtt);
+    let clients = clients_of(old, 0, 1);
+    let _old = connect_all(old, &clients).await;
+    let owners = &new.connections.sessions.owners;
+    owners.apply_all_committed().await.expect("applied");
+
+    drop(begin_all(new, &clients));
+
+    let free_turns = |node| owners.release_turns(BrokerId(node)).available_permits();
+    assert_eq!(free_turns(1), RELEASES_AT_ONCE - 1);
+    assert_eq!(free_turns(3), RELEASES_AT_ONCE);
 }
 
 fn queue_of_one_slot() -> ConnectQueue {

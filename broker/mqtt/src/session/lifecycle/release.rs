@@ -145,12 +145,19 @@ impl SessionLifecycle {
         let user = user.cloned();
         let body = codec::encode(VERSION, &ReleaseRequest { client, user });
         let owner = claim.owner.broker;
-        let service = Service::MQTT_SESSIONS;
+        let peers = access.peers().clone();
+        let turns = self.sessions.owners.release_turns(owner);
         let call = async {
             // The semaphore is never closed.
-            let _turn = self.sessions.owners.releases.acquire().await;
-            let call = access.peers().call(owner, service, body, RELEASE_TIMEOUT);
-            if let Err(error) = call.await {
+            let turn = turns.acquire_owned().await;
+
+            // The call keeps its turn if the CONNECT is cancelled, because the owner still works on it.
+            let calling = self.core.env.start("mqtt session release", async move {
+                let _turn = turn;
+                let service = Service::MQTT_SESSIONS;
+                peers.call(owner, service, body, RELEASE_TIMEOUT).await
+            });
+            if let Ok(Err(error)) = calling.await {
                 tracing::debug!(%owner, %error, "session owner did not release the session; claiming it");
             }
         };

@@ -34,9 +34,9 @@ use mainstem_broker_core::{
     routing::wire::Claim,
 };
 use mainstem_broker_mapping::User;
-use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
+use mainstem_record::{BrokerId, LeaderEpoch, Offset, PartitionIndex};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::DropGuard;
 
 use super::{
@@ -62,8 +62,8 @@ const CACHED_RECORDS: i64 = 1024;
 pub(crate) struct Owners {
     store: InternalTopic,
     parts: Vec<SessionsPartition>,
-    /// Limits the concurrent requests by which this node asks other nodes to give up a session.
-    pub(crate) releases: tokio::sync::Semaphore,
+    /// Limits the concurrent requests by which this node asks each other node to give up a session.
+    releases: Mutex<HashMap<BrokerId, Arc<Semaphore>>>,
     /// The client ids of the sessions that this node holds without an ownership claim and that
     /// other nodes have asked for. This node writes claims for them.
     contested: Mutex<BTreeSet<Arc<str>>>,
@@ -119,10 +119,20 @@ impl Owners {
         Self {
             parts: (0..store.partition_count()).map(part).collect(),
             store,
-            releases: tokio::sync::Semaphore::new(RELEASES_AT_ONCE),
+            releases: Mutex::default(),
             contested: Mutex::default(),
             contest: Notify::new(),
         }
+    }
+
+    /// Returns the turns to ask `owner` for a release. Each node has its own, so that a frozen node
+    /// delays only the clients that come from it.
+    pub(crate) fn release_turns(&self, owner: BrokerId) -> Arc<Semaphore> {
+        self.releases
+            .lock()
+            .entry(owner)
+            .or_insert_with(|| Arc::new(Semaphore::new(RELEASES_AT_ONCE)))
+            .clone()
     }
 
     /// Returns the lock that is held while this node becomes the owner of a client's session.
