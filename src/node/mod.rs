@@ -16,6 +16,7 @@ mod ticket_keys;
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
+use futures_util::future::join_all;
 use mainstem_broker::{
     Broker, BrokerDeps, BrokerError, Core,
     security::{
@@ -406,11 +407,12 @@ impl Node {
             listening.begin_drain();
         }
 
-        let mut aborted = 0;
-        for listening in self.serving.all() {
-            let left = deadline.saturating_sub(self.env.now());
-            aborted += listening.drained(&self.env, left).await;
-        }
+        let left = deadline.saturating_sub(self.env.now());
+        let closing = self
+            .serving
+            .all()
+            .map(|listening| listening.drained(&self.env, left));
+        let aborted: usize = join_all(closing).await.into_iter().sum();
         if aborted == 0 {
             return;
         }
@@ -422,7 +424,9 @@ impl Node {
         // Aborting a large fleet takes seconds, and only then do all sessions know of their end.
         for listening in &self.serving.mqtt {
             let left = stop_deadline.saturating_sub(self.env.now());
-            listening.drained(&self.env, left).await;
+            if !left.is_zero() {
+                listening.drained(&self.env, left).await;
+            }
         }
     }
 }

@@ -27,10 +27,12 @@ use crate::{
 /// The number of waiting wills that begin together.
 const WILLS_PER_STEP: usize = 256;
 
-/// The wills that wait for their turn, as the session and its epoch. `None` while no task starts
-/// them.
+/// A session whose will is due, and the epoch of its ended connection.
+type WaitingWill = (Arc<SessionEntry>, u32);
+
+/// The wills that wait for their turn. `None` while no task starts them.
 #[derive(Default)]
-pub(crate) struct WaitingWills(Mutex<Option<VecDeque<(Arc<SessionEntry>, u32)>>>);
+pub(crate) struct WaitingWills(Mutex<Option<VecDeque<WaitingWill>>>);
 
 // === impl WaitingWills ===
 
@@ -44,7 +46,7 @@ impl WaitingWills {
     }
 
     /// Takes the wills of one step. After `None`, the calling task must end.
-    fn take_step(&self) -> Option<Vec<(Arc<SessionEntry>, u32)>> {
+    fn take_step(&self) -> Option<Vec<WaitingWill>> {
         let mut waiting = self.0.lock();
         waiting.take_if(|wills| wills.is_empty());
         let wills = waiting.as_mut()?;
@@ -108,6 +110,9 @@ impl SessionLifecycle {
             expiry_s,
             delay_s,
         } = self.apply_end(entry, end).await;
+        if delay_s == Some(0) {
+            self.sessions.stop.wills_left.fetch_add(1, Ordering::SeqCst);
+        }
 
         if expiry_s == 0 {
             if delay_s == Some(0) {
@@ -125,7 +130,10 @@ impl SessionLifecycle {
         if end.publish_will {
             let index = self.sessions.owners.part_of(&entry.client_id).index;
             let turn = self.sessions.stop.turn(index).await;
-            _turn = Some(turn.ok_or_else(stopped)?);
+            if turn.is_none() || self.sessions.begins_no_more() {
+                return Err(stopped());
+            }
+            _turn = turn;
         }
         let writer = &self.writer;
         let written = Box::pin(writer.write_offline(entry, epoch, OfflineWrite::Whole)).await;
@@ -144,7 +152,6 @@ impl SessionLifecycle {
     }
 
     fn queue_will(self: &Arc<Self>, entry: &Arc<SessionEntry>, epoch: u32) {
-        self.sessions.stop.wills_left.fetch_add(1, Ordering::SeqCst);
         if self.waiting_wills.push(entry.clone(), epoch) {
             let starting = self.clone().start_waiting_wills();
             self.sessions.spawn_ending("mqtt wills", starting);
@@ -159,7 +166,7 @@ impl SessionLifecycle {
             tokio::task::yield_now().await;
             sessions.until_wills_may_follow().await;
             drop(self.wills.will_turns.acquire().await);
-            if sessions.stop.has_given_up() {
+            if sessions.begins_no_more() {
                 return;
             }
 

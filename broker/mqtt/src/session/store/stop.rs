@@ -27,6 +27,8 @@ const WILLS_HELD_MAX: Duration = Duration::from_secs(1);
 /// The time after the deadline in which the writes in flight may finish. A will that is stored, but
 /// still in its session's record, would be published again.
 const IN_FLIGHT_WAIT: Duration = Duration::from_secs(1);
+/// The further time without progress that a cluster gets to replace a lost leader.
+const FAILOVER_WAIT: Duration = Duration::from_secs(9);
 /// The duration of a sync from which the disk explains a lack of progress.
 const SLOW_SYNC: Duration = Duration::from_millis(250);
 
@@ -102,10 +104,6 @@ impl Stop {
         self.is_closing_all.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn has_given_up(&self) -> bool {
-        self.has_given_up.load(Ordering::SeqCst)
-    }
-
     /// Waits for a turn to write the end of a session. Returns `None` once the node has given up.
     pub(crate) async fn turn(&self, index: PartitionIndex) -> Option<SemaphorePermit<'_>> {
         self.part(index).turns.acquire().await.ok()
@@ -130,6 +128,12 @@ impl Stop {
 // === impl Sessions ===
 
 impl Sessions {
+    /// Whether the work that has not begun is left to the sessions' next owners.
+    pub(crate) fn begins_no_more(&self) -> bool {
+        self.stop.has_given_up.load(Ordering::SeqCst)
+            || self.stop.is_out_of_time(self.core.env.now())
+    }
+
     /// Waits until the ends of all connections are stored, if the wills have to wait for that. The
     /// ends may be stuck at a partition that is down, so a stall releases the wills for good.
     pub(crate) async fn until_wills_may_follow(&self) {
@@ -156,14 +160,21 @@ impl Sessions {
             let _ = self.core.env.timeout(IN_FLIGHT_WAIT, in_flight).await;
         }
 
-        let sessions = stop.ends_left.load(Ordering::SeqCst);
+        let is_out_of_time = stop.is_out_of_time(self.core.env.now());
+        let mut sessions = stop.ends_left.load(Ordering::SeqCst);
+        if is_out_of_time {
+            // No checkpoint follows for the connections that have not ended.
+            sessions += self.online.len();
+        }
         let wills = stop.wills_left.load(Ordering::SeqCst);
         if sessions + wills + self.endings.len() == 0 {
             return;
         }
-        let reason = match waited {
-            Waited::OutOfTime => "out_of_time",
-            Waited::Done | Waited::Stalled => "unavailable",
+
+        let reason = if is_out_of_time {
+            "out_of_time"
+        } else {
+            "unavailable"
         };
         tracing::warn!(
             sessions,
@@ -180,12 +191,27 @@ impl Sessions {
             tasks => tasks + self.stop.wills_left.load(Ordering::SeqCst),
         };
         loop {
-            let waited = self.until_none_left(work, ENDINGS_WAIT).await;
+            let mut waited = self.until_none_left(work, ENDINGS_WAIT).await;
+            if waited == Waited::Stalled && self.may_fail_over() {
+                waited = self.until_none_left(work, FAILOVER_WAIT).await;
+            }
+
             // A slow disk is no reason to give up, because the log's close would wait for it too.
             if waited != Waited::Stalled || !self.is_disk_slow().await {
                 return waited;
             }
         }
+    }
+
+    /// Whether another broker could still take over from a leader that does not answer.
+    fn may_fail_over(&self) -> bool {
+        let has_other_broker = self
+            .core
+            .image()
+            .brokers
+            .values()
+            .any(|broker| broker.id != self.core.node_id() && broker.is_available());
+        has_other_broker && !self.core.is_isolated()
     }
 
     /// Whether the sync of a partition that this node leads takes longer than [`SLOW_SYNC`].
