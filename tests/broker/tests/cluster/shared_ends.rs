@@ -41,9 +41,7 @@ async fn start(world: &World, flags: Flags) -> Cluster {
         ..LinkOptions::default()
     };
     for (from, to) in [(LEADER, ASKER), (ASKER, LEADER)] {
-        world
-            .net()
-            .set_link(host(from), host(to), Some(link));
+        world.net().set_link(host(from), host(to), Some(link));
     }
 
     // The first request dials.
