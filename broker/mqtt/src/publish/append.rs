@@ -220,6 +220,8 @@ impl Publisher {
                 .retained
                 .admit(&mut publish, client_id, sender.must_keep_retain);
             let mut candidate = admitted.await?;
+            // A Sparkplug birth is admitted even without RETAIN, to get a certificate. A dead
+            // letter must not get one.
             if destination.is_dead_letter() {
                 candidate = None;
             }

@@ -364,6 +364,8 @@ impl LaneRound<'_> {
             .retained
             .admit(&mut publish, &envelope.client_id, false);
         let mut candidate = admitted.await?;
+        // A Sparkplug birth is admitted even without RETAIN, to get a certificate. A dead
+        // letter must not get one.
         if destination.is_dead_letter() {
             candidate = None;
         }

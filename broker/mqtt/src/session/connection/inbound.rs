@@ -84,6 +84,8 @@ impl Session {
     /// Checks, encodes and enqueues a PUBLISH, and as much of the `rest` of its burst as fits the
     /// same append. `known` is the destination, if the caller has found it and the client may write
     /// there. This future is created for every PUBLISH, so everything but the common path is boxed.
+    ///
+    /// `Session::enqueue_qos2` has the same steps, and must change with this function.
     async fn enqueue_publish<'a>(
         &self,
         publish: &mut Publish,
@@ -315,7 +317,8 @@ impl Session {
     }
 
     /// Handles a failure to enqueue `count` publishes. QoS 0 is shed, unless a retry may succeed by
-    /// newer routes. A full queue causes a wait and not an error, so the partition is down.
+    /// newer routes. A full queue causes a wait and not an error, so `error` means that the
+    /// partition is down.
     #[cold]
     fn shed_or_fail(
         &self,

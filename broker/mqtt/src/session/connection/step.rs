@@ -202,8 +202,9 @@ impl Session {
         Step::Chore(Chore::Wait(until))
     }
 
-    /// Takes a batch from the inbox, and removes its denied, expired and stale messages. Those are
-    /// given back or counted after the session's lock is released.
+    /// Takes a batch from the inbox, and removes its denied, expired and stale messages. The
+    /// denied messages are reported under the session's lock. The lock is released before records
+    /// are given back to shared subscriptions, and before expired and stale messages are counted.
     fn take_deliveries(
         &self,
         mut guard: MutexGuard<'_, SessionState>,

@@ -386,7 +386,7 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
         Ok(())
     }
 
-    /// Sends the queued acks, and returns the credit that is due.
+    /// Sends the queued acks, with the credit that is due.
     async fn send_acks(&mut self) -> Result<(), StreamEnd> {
         while let Some(credit) = self.credit.take(!self.acks.is_empty()) {
             let rest = self.acks.split_off(self.acks.len().min(SEGMENTS_MAX));

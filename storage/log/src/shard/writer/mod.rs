@@ -60,7 +60,7 @@ const WRITE_BYTES_MAX: usize = 512 << 10;
 /// below the size, and appends wait that far above.
 const SPARE_PART: u64 = 8;
 
-/// The number of staging buffer sets that a shard keeps between commits, and the capacity of each
+/// The number of staging buffer sets that a shard keeps between writes, and the capacity of each
 /// set in appends.
 const SPARE_BUFFERS_MAX: usize = 128;
 const SPARE_CAPACITY_MAX: usize = 64;
