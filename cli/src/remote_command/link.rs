@@ -282,17 +282,21 @@ fn set_aside_lines(link: &LinkInfo) -> Vec<String> {
 
 /// Formats the value of an option. A terminal gets sizes and durations with units.
 fn option_text(option: &str, value: &Value) -> String {
-    match (option, value.as_u64()) {
-        ("max_bytes_per_second" | "max_packet_size", Some(bytes)) if output::has_tables() => {
-            units::readable_size(bytes)
+    if output::has_tables()
+        && let Some(amount) = value.as_u64()
+    {
+        match option {
+            "max_bytes_per_second" | "max_packet_size" => return units::readable_size(amount),
+            "keep_alive" | "max_age" => {
+                return units::readable_duration(Duration::from_secs(amount));
+            }
+            _ => {}
         }
-        ("keep_alive" | "max_age", Some(seconds)) if output::has_tables() => {
-            units::readable_duration(Duration::from_secs(seconds))
-        }
-        _ => value
-            .as_str()
-            .map_or_else(|| value.to_string(), str::to_owned),
     }
+
+    value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned)
 }
 
 /// Describes what the removal of a link loses.

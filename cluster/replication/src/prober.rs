@@ -108,15 +108,12 @@ impl Prober {
 
         let mut probes = self.probes.lock();
         probes.begin_round(&image, is_sluggish);
-        let timed_file = match self.timed_file.as_ref() {
-            Some(path) if probes.start_timing() => Some(path),
-            _ => None,
-        };
+        let has_started_timing = self.timed_file.is_some() && probes.start_timing();
         let report = probes.report();
         drop(probes);
         tracing::trace!(?report, "round of probes");
 
-        if let Some(path) = timed_file {
+        if has_started_timing && let Some(path) = &self.timed_file {
             host.spawn("timed write", Arc::clone(self).time_write(path.clone()));
         }
         self.contact.controller.take_reports([report]);

@@ -342,7 +342,7 @@ impl Running {
     /// and names no topic, because its reader may lack the right to that topic.
     pub(crate) fn fault(&self) -> Option<String> {
         let now = self.remote.env.now();
-        let (state, cause) = self.state();
+        let (state, current_failure) = self.state();
         let (set_aside, _) = self.set_aside.summary();
         let condition = self.condition.lock();
 
@@ -360,9 +360,9 @@ impl Running {
             return None;
         };
 
-        let cause = match &cause {
+        let cause = match &current_failure {
             None if state == State::Connecting => condition.last_failure.as_ref(),
-            _ => cause.as_ref(),
+            _ => current_failure.as_ref(),
         };
         Some(match cause.filter(|cause| cause.topic.is_none()) {
             Some(cause) => format!("link {} {trouble}: {}", self.name, cause.reason),

@@ -330,8 +330,10 @@ impl Routing {
         };
 
         // The appends in a forwarding queue came earlier, and must not be overtaken.
-        let forwarder = access.forwarders.get(&id).map(|found| found.clone());
-        if let Some(forwarder) = forwarder.filter(|forwarder| forwarder.is_busy()) {
+        let existing = access.forwarders.get(&id).map(|found| found.clone());
+        if let Some(forwarder) = existing
+            && forwarder.is_busy()
+        {
             return Ok(PartitionAccess::Remote(forwarder, None));
         }
 

@@ -45,27 +45,23 @@ pub(super) fn certificate_of(
     birth: &Scanned<'_>,
     level: FeatureLevel,
 ) -> RetainedEntry {
-    let user = if level >= FeatureLevel::V6 {
-        birth.view.user()
+    let (publisher, author) = if level >= FeatureLevel::V6
+        && let Some(user) = birth.view.user()
+    {
+        let client_id = birth.view.publisher().unwrap_or_default();
+        let publisher = Arc::<str>::from(String::from_utf8_lossy(client_id));
+        let mut author = Author::new(user, publisher.clone());
+        author.login_rights = birth.view.login_rights().map(Arc::new);
+        (publisher, Some(Box::new(author)))
     } else {
-        None
+        (Arc::<str>::from(""), None)
     };
-    let client_id = if user.is_some() {
-        birth.view.publisher()
-    } else {
-        None
-    };
-    let publisher = Arc::<str>::from(String::from_utf8_lossy(client_id.unwrap_or_default()));
 
     let mut message = birth.message("");
     message.topic = sparkplug::certificate_of(birth.topic);
     message.qos = QoS::AtMostOnce;
     message.is_certificate = true;
-    message.author = user.map(|user| {
-        let mut author = Author::new(user, publisher.clone());
-        author.login_rights = birth.view.login_rights().map(Arc::new);
-        Box::new(author)
-    });
+    message.author = author;
 
     RetainedEntry {
         topic: message.topic.as_str().into(),

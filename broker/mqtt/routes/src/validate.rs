@@ -80,11 +80,15 @@ pub(super) fn target(router: &Router, image: &Image, new: &NewRoute) -> Result<(
     new.partitions.map_or(Ok(()), limits::check_topic)?;
 
     let reject = |reason: &str| Err(invalid(format!("cannot route to topic {name}: {reason}")));
-    let topic = match image.topic(name) {
-        Some(topic) if name != OVERFLOW_TOPIC => topic,
-        _ if mapping::may_have_own_topic(name) => return Ok(()),
-        _ if name == OVERFLOW_TOPIC => return reject("it is the overflow topic"),
-        _ => return reject("names that start with _ are for internal topics, and closed to MQTT"),
+    if name == OVERFLOW_TOPIC {
+        return reject("it is the overflow topic");
+    }
+
+    let Some(topic) = image.topic(name) else {
+        if mapping::may_have_own_topic(name) {
+            return Ok(());
+        }
+        return reject("names that start with _ are for internal topics, and closed to MQTT");
     };
 
     if topic.is_brokers_own() {

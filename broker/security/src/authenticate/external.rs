@@ -44,16 +44,7 @@ impl Authenticator {
             let is_token = caller.protocol == Protocol::Mqtt && self.is_token(Some(name), password);
             let service = match self.service_of(caller, name) {
                 Some(service) if !is_token => service,
-                _ => {
-                    let login = match caller.protocol {
-                        Protocol::Kafka => self.plain(caller, name, password).await,
-                        _ => self.password(caller, Some(name), password).await,
-                    };
-                    return LoginTest {
-                        is_of_service: false,
-                        outcome: login.map_err(|error| (error, error.to_string())),
-                    };
-                }
+                _ => return self.test_locally(caller, name, password).await,
             };
 
             let attempt = Attempt {
@@ -80,6 +71,18 @@ impl Authenticator {
                 outcome: outcome.await,
             }
         })
+    }
+
+    /// Tests a password or token that the login service does not check.
+    async fn test_locally(&self, caller: &Caller, name: &str, password: &[u8]) -> LoginTest {
+        let login = match caller.protocol {
+            Protocol::Kafka => self.plain(caller, name, password).await,
+            _ => self.password(caller, Some(name), password).await,
+        };
+        LoginTest {
+            is_of_service: false,
+            outcome: login.map_err(|error| (error, error.to_string())),
+        }
     }
 
     /// Checks a password as SASL PLAIN does, which never treats a password as a token.

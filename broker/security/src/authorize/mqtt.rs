@@ -318,7 +318,7 @@ impl MqttRights {
         }
 
         let topic_allow = || {
-            if levels.0 == SYS && stored_in != Some(PRESENCE_TOPIC) {
+            if levels.0 == SYS && !is_alias {
                 return None;
             }
             on_topic(Allow)

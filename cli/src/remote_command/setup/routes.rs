@@ -7,7 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mainstem_broker::{Routes, filter_overlaps, security::Permission};
+use mainstem_broker::{
+    Routes, filter_overlaps,
+    security::{Acl, Permission},
+};
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use mainstem_metadata::{
     TopicOrigin,
@@ -294,15 +297,15 @@ impl Planner<'_> {
         let own = BTreeSet::from([old.topic.clone(), new.topic.clone()]);
         let others = BTreeSet::from_iter(others.difference(&own).cloned());
 
-        let mut acls: Vec<_> = self.cluster.acls.iter().collect();
-        if self.cluster.has_security() {
-            acls.extend(self.file.acls.keys());
-        }
-        let widening = acls.into_iter().find(|acl| match acl.permission {
+        let widens = |acl: &&Acl| match acl.permission {
             _ if acl.name == "*" => false,
             Permission::Allow => names_one_of(acl, &others),
             Permission::Deny => names_one_of(acl, &own),
-        });
+        };
+        let mut widening = self.cluster.acls.iter().find(widens);
+        if widening.is_none() && self.cluster.has_security() {
+            widening = self.file.acls.keys().find(widens);
+        }
 
         widening.map_or(Ok(()), |acl| {
             let text = format!(

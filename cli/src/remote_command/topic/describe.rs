@@ -63,11 +63,14 @@ fn nodes(ids: impl Iterator<Item = i32>) -> String {
 fn config_line(config: &Config) -> String {
     let name = escape::value(&config.name);
     let source = escape::value(&config.source);
+
     // Scripts get the plain number.
-    let value = optional(match config.display.as_deref() {
+    let shown = match config.display.as_deref() {
         Some(display) if output::has_tables() => Some(display),
         _ => config.value.as_deref(),
-    });
+    };
+    let value = optional(shown);
+
     format!("  config={name} value={value} source={source}")
 }
 

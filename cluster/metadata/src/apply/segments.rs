@@ -32,13 +32,12 @@ pub(super) fn delete(
 
     // Without a recorded hole, a gap before the chain would look like records that only the store
     // has.
-    let front = partition.segments.front();
     if records_hole
-        && let Some(front) = front
-            .filter(|segment| partition.log_start < segment.base)
-            .cloned()
+        && let Some(front) = partition.segments.front()
+        && partition.log_start < front.base
     {
-        partition.record_hole(ends, &front);
+        let after_hole = front.clone();
+        partition.record_hole(ends, &after_hole);
     }
 
     Ok(Applied::SegmentsDeleted {

@@ -158,14 +158,15 @@ impl<H: RepairHost> CopyService<H> {
                 if order.by.broker != from {
                     return Err(not_here());
                 }
-                let staged =
-                    Repair { inner }
-                        .stage(partition, segment, order)
-                        .map_err(|error| Rejection {
-                            code: NOT_COPIED,
-                            text: error.to_string(),
-                        })?;
-                Ok(CopyAnswer::Staged(staged).encode())
+
+                let repair = Repair { inner };
+                match repair.stage(partition, segment, order) {
+                    Ok(staged) => Ok(CopyAnswer::Staged(staged).encode()),
+                    Err(error) => Err(Rejection {
+                        code: NOT_COPIED,
+                        text: error.to_string(),
+                    }),
+                }
             }
             Asked::Verify => {
                 Box::pin(log.verify_copy(segment)).await.map_err(unread)?;

@@ -360,12 +360,14 @@ impl<'a> Connection<'a> {
 
     /// Returns the connection's earliest deadline.
     fn due_at(&self, may_publish: bool) -> Option<Duration> {
+        let publish_at = if may_publish {
+            self.outbound.publish_at()
+        } else {
+            None
+        };
+
         let times = [
-            if may_publish {
-                self.outbound.publish_at()
-            } else {
-                None
-            },
+            publish_at,
             self.outbound.due_at(),
             self.outbound.flights.ping_at(),
             self.subscriptions.due_at(),

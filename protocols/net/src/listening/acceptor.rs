@@ -22,17 +22,37 @@ const OUT_OF_FILES: [Option<i32>; 2] = [Some(23), Some(24)];
 /// The accept loop.
 pub(super) struct Acceptor {
     pub(super) env: Env,
-    pub(super) listener: Box<dyn Listener>,
+    listener: Box<dyn Listener>,
     pub(super) shared: Arc<ListenerShared>,
     pub(super) handler: Handler,
-    pub(super) pacer: Option<Pacer>,
-    pub(super) file_limit: Option<FileLimit>,
+    pacer: Option<Pacer>,
+    file_limit: Option<FileLimit>,
     /// The next pause after an error.
-    pub(super) backoff: Duration,
-    pub(super) _accepting: TaskTrackerToken,
+    backoff: Duration,
+    _accepting: TaskTrackerToken,
 }
 
 impl Acceptor {
+    pub(super) fn new(
+        env: &Env,
+        listener: Box<dyn Listener>,
+        shared: &Arc<ListenerShared>,
+        handler: Handler,
+        pacer: Option<Pacer>,
+        file_limit: Option<FileLimit>,
+    ) -> Self {
+        Self {
+            env: env.clone(),
+            listener,
+            shared: Arc::clone(shared),
+            handler,
+            pacer,
+            file_limit,
+            backoff: BACKOFF_MIN,
+            _accepting: shared.accepting.token(),
+        }
+    }
+
     pub(super) async fn run(mut self) {
         let shared = Arc::clone(&self.shared);
         while let Some(result) = shared

@@ -7,7 +7,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     COHORTS, Handler, LOG_TARGET, ListenerOptions, Listening,
-    acceptor::{Acceptor, BACKOFF_MIN},
+    acceptor::Acceptor,
     shared::{CertificateCallback, ListenerShared},
 };
 use crate::{FileLimit, HandshakeQueue, NetError, NetMetrics, PendingLimit, SharedLimit};
@@ -131,16 +131,7 @@ impl Bound {
             pending.count_against(files);
         }
 
-        let acceptor = Acceptor {
-            env: env.clone(),
-            listener,
-            shared: Arc::clone(&shared),
-            handler,
-            pacer,
-            file_limit,
-            backoff: BACKOFF_MIN,
-            _accepting: shared.accepting.token(),
-        };
+        let acceptor = Acceptor::new(env, listener, &shared, handler, pacer, file_limit);
         env.spawn(name, acceptor.run());
 
         tracing::info!(target: LOG_TARGET, listener = name, address = %local_addr, "listening");

@@ -94,9 +94,11 @@ impl Remnant {
     /// # Errors
     /// [`ReadError::Io`], also if the file has changed since the remnant was opened.
     pub async fn read(&self, from: Offset, bytes_max: usize) -> Result<Option<Chunk>, ReadError> {
-        let prefix = match &self.prefix {
-            Some(prefix) if from < self.end => prefix.clone(),
-            _ => return Ok(None),
+        if from >= self.end {
+            return Ok(None);
+        }
+        let Some(prefix) = self.prefix.clone() else {
+            return Ok(None);
         };
 
         let read = move || {

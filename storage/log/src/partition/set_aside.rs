@@ -63,10 +63,12 @@ impl Partition {
     pub async fn trash_segment(&self, id: SegmentId) -> Result<Option<PathBuf>, PartitionError> {
         let shared = self.inner.shared.clone();
         let tools = self.inner.tools.clone();
-        let segment = match shared.segment(id) {
-            Some(segment) if self.has_failed() => segment,
-            _ => return Ok(None),
+        let Some(segment) = shared.segment(id) else {
+            return Ok(None);
         };
+        if !self.has_failed() {
+            return Ok(None);
+        }
 
         chain::blocking(&self.inner, move || {
             let fs = &*tools.env.fs;

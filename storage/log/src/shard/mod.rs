@@ -309,7 +309,7 @@ impl Shard {
                 ShardWakeup::Timer => timer = None,
             }
 
-            if let Some(due) = self.due_messages(&mut messages, &mut replicas) {
+            if let Some(due) = self.split_off_due(&mut messages, &mut replicas) {
                 self.process(due).await;
             }
 
@@ -341,7 +341,7 @@ impl Shard {
     /// Returns the messages to process in this turn. These are all `messages`, unless the
     /// [`deferral`] lets the appends wait. Then only replicated batches are due, and move to
     /// `replicas`.
-    fn due_messages<'a>(
+    fn split_off_due<'a>(
         &mut self,
         messages: &'a mut Vec<Message>,
         replicas: &'a mut Vec<Message>,

@@ -358,7 +358,15 @@ impl ProducePath {
             batch = Box::pin(self.remarked(&batch, framing)).await?;
         }
 
-        let earlier_rejection = self.check_earlier_rejection(sequenced, &partition)?;
+        // A rejected batch that has not been sent again leaves a gap in its producer's sequence.
+        // The log finds that gap only if it has the producer's state.
+        let earlier_rejection = sequenced.and_then(|sequenced| self.rejections.before(sequenced));
+        if let Some((sequenced, code)) = sequenced.zip(earlier_rejection)
+            && !partition.knows_producer(sequenced.producer())
+        {
+            return Err(code.into());
+        }
+
         if acks == Acks::All {
             self.check_in_sync(id, &config)?;
         }
@@ -398,23 +406,6 @@ impl ProducePath {
             return error;
         }
         Box::pin(self.confirmed(error, id, partition.epoch())).await
-    }
-
-    /// Returns the rejection of an earlier batch of the same producer that has not been sent again
-    /// yet. Fails with that rejection if the log has no producer state with which to find the gap.
-    fn check_earlier_rejection(
-        &self,
-        sequenced: Option<SequencedBatch>,
-        partition: &Partition,
-    ) -> Result<Option<ErrorCode>, ErrorCode> {
-        let Some(sequenced) = sequenced else {
-            return Ok(None);
-        };
-
-        match self.rejections.before(sequenced) {
-            Some(code) if !partition.knows_producer(sequenced.producer()) => Err(code),
-            earlier_rejection => Ok(earlier_rejection),
-        }
     }
 
     /// Confirms a final rejection by the log of a partition that this node led in `epoch`. Returns

@@ -4,6 +4,7 @@
 use std::{
     collections::VecDeque,
     future::{pending, poll_fn},
+    ops::ControlFlow,
     pin::pin,
     sync::Arc,
     task::{Context, Poll},
@@ -200,7 +201,7 @@ impl ForwardWorker {
             self.chain = AppendChain::default();
         }
         if self.has_doubts
-            && let Some(next) = self.resolve_doubts().await
+            && let ControlFlow::Break(next) = self.resolve_doubts().await
         {
             return next;
         }
@@ -218,11 +219,11 @@ impl ForwardWorker {
         }
     }
 
-    /// Answers the retried QoS 2 publishes that are already stored. Returns `None` if the dispatch
-    /// can continue.
-    async fn resolve_doubts(&mut self) -> Option<WorkerStep> {
+    /// Answers the retried QoS 2 publishes that are already stored. Breaks with the worker's next
+    /// step if the dispatch cannot continue.
+    async fn resolve_doubts(&mut self) -> ControlFlow<WorkerStep> {
         if matches!(self.routing.leader(self.forwarder.id), Leader::Unknown) {
-            return None;
+            return ControlFlow::Continue(());
         }
 
         let stop = self.routing.node.stop.clone();
@@ -230,13 +231,13 @@ impl ForwardWorker {
             .run_until_cancelled(Box::pin(self.answer_stored()))
             .await;
         if searched.flatten().is_none() {
-            return Some(WorkerStep::Pause);
+            return ControlFlow::Break(WorkerStep::Pause);
         }
         if self.queue.is_empty() {
-            return Some(WorkerStep::Go);
+            return ControlFlow::Break(WorkerStep::Go);
         }
 
-        None
+        ControlFlow::Continue(())
     }
 
     /// Enqueues all queued appends on this node's log.

@@ -42,6 +42,30 @@ fn ends_of(topic: &StoredTopic) -> Vec<Offset> {
         .collect()
 }
 
+/// Returns the offset at which a partition continues after `gap`. The offset is not below the
+/// boundary of any route, whether the cluster has the route or the store does.
+fn base_after_gap(
+    gap: OffsetGap,
+    image: &Image,
+    stored_routes: &[MqttRoute],
+    topic: TopicId,
+    index: usize,
+    partition: &Recovered,
+) -> Offset {
+    let manifest = &partition.manifest;
+    let gap_end = gap.after(manifest.end().max(manifest.log_start()));
+
+    image
+        .mqtt_routes
+        .with_closures()
+        .map(|route| &**route)
+        .chain(stored_routes)
+        .flat_map(|route| route.removed.iter().chain([&route.added]))
+        .filter_map(|boundary| boundary.offsets.get(&topic)?.get(index))
+        .copied()
+        .fold(gap_end, Offset::max)
+}
+
 fn routes_of<'t>(topics: impl IntoIterator<Item = &'t StoredTopic>) -> Vec<MqttRoute> {
     let topics = topics.into_iter().map(|topic| TopicRoutes {
         id: topic.id,
@@ -247,19 +271,13 @@ impl Restore {
             .enumerate()
             .map(|(index, partition)| {
                 let base = self.gap.map_or(continuation.base, |gap| {
-                    let manifest = &partition.manifest;
-                    let routes = image
-                        .mqtt_routes
-                        .with_closures()
-                        .map(|route| &**route)
-                        .chain(&topic.details.routes);
-                    let boundaries =
-                        routes.flat_map(|route| route.removed.iter().chain([&route.added]));
-                    let offsets = boundaries
-                        .filter_map(|boundary| boundary.offsets.get(&topic.id)?.get(index));
-                    offsets.copied().fold(
-                        gap.after(manifest.end().max(manifest.log_start())),
-                        Offset::max,
+                    base_after_gap(
+                        gap,
+                        &image,
+                        &topic.details.routes,
+                        topic.id,
+                        index,
+                        &partition,
                     )
                 });
                 let continuation = Continuation {

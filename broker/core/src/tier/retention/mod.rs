@@ -26,11 +26,7 @@ fn cover(history: &[Span], start: Offset, end: Offset, newest: TimestampMs) -> V
             base: known_end,
             end: Some(end),
             bytes: 0,
-            newest_ms: if newest > TimestampMs::NONE {
-                Some(newest.0)
-            } else {
-                None
-            },
+            newest_ms: (newest > TimestampMs::NONE).then_some(newest.0),
         });
     }
     spans

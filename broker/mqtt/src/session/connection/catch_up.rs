@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use mainstem_broker_follower::ReadRequest;
 use mainstem_broker_mapping::Message;
 use mainstem_broker_mqtt_base::drops::{Dropped, Lost};
+use mainstem_log::Chunk;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 
 use super::resume::as_subscribed;
@@ -157,12 +158,7 @@ impl CatchUp<'_> {
         }
 
         let id = request.partition;
-        let log_start = || Some(deliverer.core.reader(id).ok()?.ends().log_start);
-        let mut unread = matcher.unread.take(id, request.from);
-        if unread.is_some() && log_start().is_none_or(|start| start > request.from) {
-            unread = None;
-        }
-        let chunk = match unread {
+        let chunk = match self.take_unread(matcher, &request) {
             Some(chunk) => chunk,
             None => match deliverer
                 .read_behind(&request, &matcher.filters, bytes_max)
@@ -183,6 +179,15 @@ impl CatchUp<'_> {
             matcher.unread.keep(id, request.from, chunk);
         }
         Some(ReadOutcome::Matched(matched, None))
+    }
+
+    /// Takes the cached read that contains the start of `request`. Drops that read instead unless the
+    /// log is known to still have that offset.
+    fn take_unread(&self, matcher: &mut Matcher, request: &ReadRequest) -> Option<Chunk> {
+        let id = request.partition;
+        let chunk = matcher.unread.take(id, request.from)?;
+        let log_start = self.deliverer.core.reader(id).ok()?.ends().log_start;
+        (log_start <= request.from).then_some(chunk)
     }
 
     /// Returns the first offset that may belong to a replay, if the time index puts that offset

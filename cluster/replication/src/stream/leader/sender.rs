@@ -427,9 +427,13 @@ impl<'a, R: Replicas> Sender<'a, R> {
 
     /// Returns the next batches if the window has room, and charges them to the window.
     fn next_batches_in_window(&mut self) -> Option<Message> {
-        let room = self.window.room();
-        self.is_window_full = room.is_none();
-        let mut frame = self.next_batches(room?.min(FRAME_BYTES))?;
+        let Some(room) = self.window.room() else {
+            self.is_window_full = true;
+            return None;
+        };
+        self.is_window_full = false;
+
+        let mut frame = self.next_batches(room.min(FRAME_BYTES))?;
 
         // The batches are shared with the log, so an empty last part carries their charge.
         let charge = self.window.charge(frame.len());

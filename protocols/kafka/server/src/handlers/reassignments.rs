@@ -67,23 +67,28 @@ async fn altered(
         .map(|checked| checked.and_then(|()| applied.next().unwrap_or(Ok(()))));
 
     let topics = request.topics.iter().map(|topic| {
-        let partitions =
-            topic
-                .partitions
-                .iter()
-                .zip(outcomes.by_ref())
-                .map(|(partition, outcome)| {
-                    let (code, message) = error_fields(call, outcome.as_ref().err());
-                    ReassignablePartitionResponse::default()
-                        .with_partition_index(partition.partition_index)
-                        .with_error_code(code)
-                        .with_error_message(message)
-                });
+        let partitions = topic
+            .partitions
+            .iter()
+            .zip(outcomes.by_ref())
+            .map(|(partition, outcome)| partition_response(call, partition, &outcome));
         ReassignableTopicResponse::default()
             .with_name(topic.name.clone())
             .with_partitions(partitions.collect())
     });
     Ok(topics.collect())
+}
+
+fn partition_response(
+    call: &Call<'_>,
+    partition: &ReassignablePartition,
+    outcome: &Result<(), TopicError>,
+) -> ReassignablePartitionResponse {
+    let (code, message) = error_fields(call, outcome.as_ref().err());
+    ReassignablePartitionResponse::default()
+        .with_partition_index(partition.partition_index)
+        .with_error_code(code)
+        .with_error_message(message)
 }
 
 fn check_count(named: usize) -> Result<(), TopicError> {

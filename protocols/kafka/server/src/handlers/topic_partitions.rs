@@ -138,19 +138,16 @@ fn partition(
     let facts = partition_facts(call, image, topic, index)?;
     let open = topic.partitions.get(index)?.active()?;
 
-    let mut eligible = Vec::new();
-    let mut lost = Vec::new();
-    if call.view().is_none() {
-        eligible = image
+    let names_brokers = call.view().is_none();
+    let (eligible, lost) = if names_brokers {
+        let eligible = image
             .current(&open.elr)
-            .map(|member| BrokerId(member.broker.0))
-            .collect();
-        lost = open
-            .lost
-            .iter()
-            .map(|member| BrokerId(member.broker.0))
-            .collect();
-    }
+            .map(|member| BrokerId(member.broker.0));
+        let lost = open.lost.iter().map(|member| BrokerId(member.broker.0));
+        (eligible.collect(), lost.collect())
+    } else {
+        (Vec::new(), Vec::new())
+    };
 
     let partition = ResponsePartition::default()
         .with_partition_index(i32::try_from(index).ok()?)

@@ -46,6 +46,13 @@ enum Admission {
     HoldBack,
 }
 
+/// Whether an append of MQTT records repeats a QoS 2 publish.
+enum Qos2Verdict {
+    /// The append is a new QoS 2 publish, or is not a QoS 2 publish.
+    New,
+    Duplicate,
+}
+
 // === impl Writer ===
 
 impl Writer {
@@ -262,8 +269,8 @@ impl Writer {
             return finish(caller.ticket, Err(error));
         }
         match self.deduplicate_qos2(core, &work) {
-            Ok(false) => {}
-            Ok(true) => return self.stage_unplaced_duplicate(caller),
+            Ok(Qos2Verdict::New) => {}
+            Ok(Qos2Verdict::Duplicate) => return self.stage_unplaced_duplicate(caller),
             Err(error) => return finish(caller.ticket, Err(error)),
         }
 
@@ -296,17 +303,21 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns true if the append repeats a QoS 2 publish. A new QoS 2 publish is recorded in the
-    /// producer state, so the caller must then stage the append.
-    fn deduplicate_qos2(&mut self, core: &ShardCore, work: &MqttWork) -> Result<bool, AppendError> {
+    /// Classifies an append as new or duplicate. A new QoS 2 publish is recorded in the producer
+    /// state, so the caller must then stage the append.
+    fn deduplicate_qos2(
+        &mut self,
+        core: &ShardCore,
+        work: &MqttWork,
+    ) -> Result<Qos2Verdict, AppendError> {
         let (MqttRecords::One(_, Some(id)) | MqttRecords::Pair(_, Some(id))) = &work.records else {
-            return Ok(false);
+            return Ok(Qos2Verdict::New);
         };
 
         let end = self.staged_end();
         let mut dedupe = core.producer_expiry.lock(&self.shared.dedupe);
         if dedupe.qos2.check(id, core.wall_ms)? {
-            return Ok(true);
+            return Ok(Qos2Verdict::Duplicate);
         }
         if let Some(from) = work.searched_to
             && dedupe.qos2.may_have_forgotten(from..end)
@@ -316,7 +327,7 @@ impl Writer {
 
         let undo = dedupe.qos2.record_below(id, core.wall_ms, end.next());
         self.staged.undo_qos2.push(undo);
-        Ok(false)
+        Ok(Qos2Verdict::New)
     }
 
     /// Adds the records to the open batch, or to a new batch if they do not fit. Returns the offset
