@@ -13,6 +13,10 @@ use crate::{
     rules::Rule,
 };
 
+/// The number of earlier epochs that a compacted segment of an internal topic keeps from feature
+/// level 7. Those topics roll often, and their log start never moves.
+const INTERNAL_EPOCHS_MAX: usize = 256;
+
 /// Applies [`Command::DeleteSegments`](crate::Command::DeleteSegments).
 pub(super) fn delete(
     image: &mut Image,
@@ -112,10 +116,18 @@ pub(super) fn replace(
     }
 
     let complete = merged_copies(replaced.clone(), last, &new.complete)?;
+    let mut earlier_epochs = earlier_epochs(replaced.clone(), partition.log_start);
+    let is_internal = image
+        .topic_by_id(id.topic)
+        .is_some_and(|topic| topic.internal);
+    if is_internal && image.feature_level >= FeatureLevel::V7 {
+        earlier_epochs.drain(..earlier_epochs.len().saturating_sub(INTERNAL_EPOCHS_MAX));
+    }
+
     let compaction = Compaction {
         clean_end: new.clean_end,
         first_epoch: first.first_epoch(),
-        earlier_epochs: earlier_epochs(replaced.clone(), partition.log_start),
+        earlier_epochs,
     };
     let version = replaced
         .map(|segment| segment.version)

@@ -22,6 +22,7 @@ use uuid::Uuid;
 
 use super::*;
 use crate::{
+    FeatureLevel,
     command::{NewSegment, Opened, ReplacementSegment, SealAndOpenSingle},
     image::{Endpoint, Roles, SegmentFlush, SegmentRecord, SegmentState, TopicOrigin},
 };
@@ -478,6 +479,37 @@ fn only_a_sealed_prefix_is_deleted_and_the_start_follows() {
             log_start: Offset(12)
         })
     );
+}
+
+#[test]
+fn an_internal_topic_keeps_only_its_newest_epochs_from_level_7() {
+    let cases = [
+        (true, FeatureLevel::V7, 256),
+        (true, FeatureLevel::V6, 300),
+        (false, FeatureLevel::V7, 300),
+    ];
+    for (is_internal, level, kept) in cases {
+        let mut log = Log::with_broker();
+        log.image.feature_level = level;
+        let mut create = creation(1, "state", vec![new_segment(log.fresh())]);
+        if let Command::CreateTopic { internal, .. } = &mut create {
+            *internal = is_internal;
+        }
+        log.apply(&create).expect("create");
+
+        let id = partition(1, 0);
+        log.seal_now(id, 5);
+        for _ in 0..300 {
+            log.seal_now(id, 5);
+            let merge = replacement(&mut log, id, 0, 2);
+            assert_eq!(log.apply(&merge), Ok(Applied::SegmentsReplaced));
+        }
+
+        let merged = log.chain(id).remove(0);
+        let earlier = merged.compaction.expect("compacted").earlier_epochs;
+        assert_eq!(earlier.len(), kept);
+        assert_eq!(earlier[kept - 1].epoch, LeaderEpoch(299));
+    }
 }
 
 #[test]

@@ -157,8 +157,9 @@ pub struct Compaction {
     pub clean_end: Offset,
     /// The lowest leader epoch that a batch in the segment may have.
     pub first_epoch: LeaderEpoch,
-    /// The epochs before the segment's own that end above the log start, in order. The first epoch
-    /// begins at the segment's base, and each later one begins where the previous one ends.
+    /// The epochs before the segment's own that end above the log start, in order. Each begins where
+    /// the previous one ends. An internal topic keeps only the newest ones, and a replica whose epoch
+    /// is missing fetches the whole segment.
     pub earlier_epochs: Vec<EpochEnd>,
 }
 
