@@ -409,7 +409,7 @@ impl<'a> CopyTerm<'a> {
         }
 
         self.append().await?;
-        if self.reporter.position(target) < self.worth_recording {
+        if self.reporter.position(target) < self.worth_recording.max(self.copied_sealed_end()) {
             // If this record is not stored, the next tick writes another.
             let store = &self.reporter.sessions.store;
             let record = position(target.topic, self.next);
@@ -418,6 +418,18 @@ impl<'a> CopyTerm<'a> {
 
         self.next_tick = core.env.now() + TICK;
         Ok(())
+    }
+
+    /// Returns the end of the source's sealed segments, once they are copied. They usually end with a
+    /// position record, and are not compacted until the stored position has passed that record too.
+    fn copied_sealed_end(&self) -> Offset {
+        self.core
+            .image()
+            .partition(self.source)
+            .and_then(|record| record.segments.last())
+            .map(|active| active.base)
+            .filter(|base| *base <= self.next)
+            .unwrap_or(Offset::ZERO)
     }
 
     /// Writes `disconnected` presence records for the connections of lost nodes, which no event or
