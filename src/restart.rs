@@ -38,7 +38,7 @@ pub(crate) struct Restart {
     /// The executable's path, read at the start because the path of a running program changes when
     /// the file is replaced.
     program: io::Result<PathBuf>,
-    /// The number of consecutive restarts that led to this process.
+    /// The number of consecutive restarts after a disk failure, including one that is due.
     count: u32,
 }
 
@@ -96,6 +96,8 @@ impl Restart {
             }
             reported = error;
         }
+
+        self.count = self.count.saturating_add(1);
     }
 
     /// Replaces this process with a new one that has the same command line. Returns only on
@@ -104,7 +106,7 @@ impl Restart {
         match self.program {
             Ok(program) => Command::new(program)
                 .args(std::env::args_os().skip(1))
-                .env(COUNT_VARIABLE, self.count.saturating_add(1).to_string())
+                .env(COUNT_VARIABLE, self.count.to_string())
                 .exec(),
             Err(error) => error,
         }

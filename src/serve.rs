@@ -145,6 +145,10 @@ pub(crate) async fn serve(
             tracing::warn!("the disk works again: draining, and restarting the node");
             is_restarting = true;
         }
+        () = node.core.outdated() => {
+            tracing::warn!("draining, and restarting the node to read its state anew");
+            is_restarting = true;
+        }
         _ = terminate.recv() => tracing::info!("SIGTERM: draining"),
         _ = interrupt.recv() => tracing::info!("SIGINT: draining"),
         () = node.core.removed() => tracing::info!("removed from the cluster: stopping"),

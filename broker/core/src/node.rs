@@ -1,7 +1,11 @@
 //! [`LocalNode`] is the base that all parts of the core share: the services that the node was
 //! started with, and the node's identity and tasks.
 
-use std::{str::FromStr, sync::Arc, time::Duration};
+use std::{
+    str::FromStr,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use mainstem_config::{Config, RUN_TIME_KEYS};
 use mainstem_env::Env;
@@ -29,6 +33,8 @@ pub(crate) struct LocalNode {
     pub(crate) barriers: SharedBarriers,
     /// The tasks that a stopping node waits for.
     pub(crate) tasks: TaskTracker,
+    /// Whether the stop was announced.
+    pub(crate) is_stopping: AtomicBool,
     /// Cancelled when the node stops.
     pub(crate) stop: CancellationToken,
 }

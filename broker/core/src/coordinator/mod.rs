@@ -18,6 +18,7 @@
 //! Consumer groups and transactions use the runtime. Every node applies MQTT sessions, retained
 //! messages and users, so these three use only the topic.
 
+mod absence;
 mod log;
 mod replay;
 mod runtime;

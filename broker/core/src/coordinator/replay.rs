@@ -1,6 +1,12 @@
 //! Reads an internal topic, either once to rebuild a coordinator's state, or continuously.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::Duration,
+};
 
 use mainstem_log::{Partition, Read, ReadError};
 use mainstem_metadata::PartitionRecord;
@@ -66,6 +72,16 @@ pub enum BatchKind {
     Marker(ProducerId, ControlType),
 }
 
+/// Returns the end of a partition's compacted segments.
+pub(super) fn compacted_end(record: &PartitionRecord) -> Offset {
+    record
+        .segments
+        .iter()
+        .rfind(|segment| segment.compaction.is_some())
+        .and_then(|segment| segment.end)
+        .unwrap_or(Offset::ZERO)
+}
+
 // === impl Position ===
 
 impl Position {
@@ -73,11 +89,7 @@ impl Position {
     /// have truncated replayed records, and a compaction that has passed the position may have
     /// dropped tombstones for replayed keys.
     pub(super) fn holds_in(&mut self, record: &PartitionRecord) -> bool {
-        let mut newest_first = record.segments.iter().rev();
-        let compacted = newest_first.find(|segment| segment.compaction.is_some());
-        let compacted = compacted
-            .and_then(|segment| segment.end)
-            .unwrap_or(Offset::ZERO);
+        let compacted = compacted_end(record);
         let next = Offset(self.next);
         let holds = self.seen.is_none_or(|(epoch, compacted_before)| {
             record
@@ -284,7 +296,33 @@ impl InternalTopic {
     /// Like [`InternalTopic::follow`], but starts at a given offset.
     pub async fn follow_from(
         &self,
-        (index, mut from): (PartitionIndex, Offset),
+        (index, from): (PartitionIndex, Offset),
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+        reached: &(dyn Fn(Offset) + Sync),
+    ) {
+        let position = Arc::new(AtomicI64::new(from.0));
+        let following = self.core.stop.child_token();
+        let _ends_watch = following.clone().drop_guard();
+        if self.core.access().is_some() {
+            let topic = self.clone();
+            let position = position.clone();
+            self.core.spawn("absence watch", async move {
+                let watching = topic.watch_absence(index, &position);
+                following.run_until_cancelled(watching).await;
+            });
+        }
+
+        let reached = |end: Offset| {
+            position.store(end.0, Ordering::Relaxed);
+            reached(end);
+        };
+        self.follow_until_stopped(index, from, each, &reached).await;
+    }
+
+    async fn follow_until_stopped(
+        &self,
+        index: PartitionIndex,
+        mut from: Offset,
         each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
         reached: &(dyn Fn(Offset) + Sync),
     ) {

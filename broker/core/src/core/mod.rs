@@ -124,12 +124,12 @@ pub struct Core {
     schemas: Arc<SchemaCache>,
     produce_path: Arc<ProducePath>,
     fetch_path: Arc<FetchPath>,
+    /// Cancelled when the state that this node keeps of an internal topic may be outdated for good.
+    pub(crate) outdated: CancellationToken,
     /// Whether the stored users are still being loaded.
     is_loading_users: AtomicBool,
     /// Whether the stored MQTT sessions are still being loaded.
     is_loading_sessions: AtomicBool,
-    /// Whether the stop was announced.
-    is_stopping: AtomicBool,
 }
 
 // === impl Core ===
@@ -180,6 +180,7 @@ impl Core {
                 round_trips: crate::pauses::RoundTrips::default(),
                 barriers: crate::freshness::SharedBarriers::default(),
                 tasks: TaskTracker::new(),
+                is_stopping: AtomicBool::new(false),
                 stop: CancellationToken::new(),
             });
             let core = Arc::new(Self::assemble(node, topic_configs, tier)?);
@@ -260,9 +261,9 @@ impl Core {
             schemas,
             produce_path: Arc::new(produce_path),
             fetch_path: Arc::new(fetch_path),
+            outdated: CancellationToken::new(),
             is_loading_users: AtomicBool::new(false),
             is_loading_sessions: AtomicBool::new(false),
-            is_stopping: AtomicBool::new(false),
         })
     }
 
@@ -270,7 +271,7 @@ impl Core {
     /// over to other brokers, and a gateway stops being advertised. Only the first call has an
     /// effect.
     pub async fn announce_stop(&self) {
-        if !self.is_stopping.swap(true, Ordering::SeqCst) {
+        if !self.node.is_stopping.swap(true, Ordering::SeqCst) {
             self.replication.drain(HAND_OVER_LIMIT).await;
         }
     }
@@ -306,7 +307,7 @@ impl Core {
         if self.is_loading_sessions.load(Ordering::SeqCst) {
             reasons.push("loading sessions from __mqtt_sessions".to_owned());
         }
-        let is_stopping = self.is_stopping.load(Ordering::SeqCst) || self.stop.is_cancelled();
+        let is_stopping = self.node.is_stopping.load(Ordering::SeqCst) || self.stop.is_cancelled();
         if is_stopping && !reasons.iter().any(|reason| reason == "stopping") {
             reasons.push("stopping".to_owned());
         }

@@ -13,6 +13,7 @@ use mainstem_simulation::run;
 
 use super::{
     node::{Cluster, INDEX, caller},
+    publishes::connect_with_expiry,
     remote_read::{fetch_partition, read_all},
 };
 
@@ -178,4 +179,68 @@ fn compacted_topic_shrinks_and_keeps_the_newest_record_of_each_key_when_leaders_
             }
         }
     });
+}
+
+/// Stores enough sessions for an early roll, and waits until a compaction has passed them.
+async fn outgrow_sessions(cluster: &Cluster) {
+    for number in 0..100 {
+        let client = format!("{number:0>1000}");
+        let session = connect_with_expiry(&cluster.nodes[&1].broker, &client, u32::MAX).await;
+        session.expect("connected");
+    }
+
+    let compacted = || {
+        let (_, record) = &partitions(cluster, "__mqtt_sessions")[0];
+        let last_sealed = record
+            .segments
+            .iter()
+            .rfind(|segment| segment.end.is_some());
+        last_sealed.is_some_and(|segment| segment.compaction.is_some())
+    };
+    until(cluster, "sessions are compacted", compacted).await;
+}
+
+#[test]
+fn presence_does_not_hold_back_the_compaction_of_idle_sessions() {
+    run(1, |world| async move {
+        let flags = &[
+            ("mqtt.sessions.partitions", "1"),
+            ("mqtt.presence.enable", "true"),
+        ];
+        let cluster = Cluster::start_with(world, flags).await;
+        outgrow_sessions(&cluster).await;
+    });
+}
+
+#[test]
+fn node_that_has_slept_through_a_compaction_for_a_day_asks_for_a_restart() {
+    for (hours, is_outdated) in [(23, false), (25, true)] {
+        run(1, move |world| async move {
+            let flags = &[("mqtt.sessions.partitions", "1")];
+            let cluster = Cluster::start_with(world.clone(), flags).await;
+            let _known = connect_with_expiry(&cluster.nodes[&1].broker, "known", 60).await;
+            cluster.env.sleep(Duration::from_secs(30)).await;
+
+            cluster.nodes[&3].process.pause();
+            cluster.env.sleep(Duration::from_secs(30)).await;
+            outgrow_sessions(&cluster).await;
+            cluster.env.sleep(Duration::from_secs(30)).await;
+            world.clock().advance(Duration::from_secs(hours * 3600));
+            cluster.nodes[&3].process.resume();
+            cluster.env.sleep(Duration::from_secs(60)).await;
+
+            for (id, node) in &cluster.nodes {
+                let outdated = node.broker.core().outdated();
+                let asks = cluster
+                    .env
+                    .timeout(Duration::from_millis(1), outdated)
+                    .await;
+                assert_eq!(
+                    asks.is_ok(),
+                    is_outdated && *id == 3,
+                    "{id} after {hours} h"
+                );
+            }
+        });
+    }
 }

@@ -84,6 +84,12 @@ impl Core {
         self.metadata.expelled(self.replication.me()).await
     }
 
+    /// Waits until this node must restart, because it may have missed deletions of users, sessions
+    /// or retained messages during a long absence.
+    pub async fn outdated(&self) {
+        self.outdated.cancelled().await
+    }
+
     /// Records that all data is synced, so that the next start can trust the log. Call this after
     /// [`Core::close`], and only if the log has closed without an error.
     pub async fn note_clean_stop(&self) {

@@ -5,7 +5,7 @@
 //! So the cleaner rolls a partition once its uncompacted records outweigh the compacted ones, and
 //! then compacts it as it would any other.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use mainstem_config::TopicConfig;
 use mainstem_env::Timeline;
@@ -26,6 +26,9 @@ const BUSY_AGE_MS_MIN: i64 = 30_000;
 const QUIET_MS: i64 = 2_000;
 /// The pause of all early rolls after one has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// The time that other nodes get to read a rolled segment to its end. A coordinator's standby starts
+/// over if a compaction passes its position.
+const READERS_PAUSE: Duration = Duration::from_millis(500);
 
 /// Rolls the led partitions of internal topics that have outgrown their live state.
 #[derive(Default)]
@@ -41,16 +44,24 @@ impl EarlyRolls {
     }
 
     pub(super) async fn run(&mut self, maintenance: &Maintenance) {
-        for (id, active) in self.due_segments(maintenance) {
+        let node = &maintenance.node;
+        let due = self.due_segments(maintenance);
+        for &(id, active) in &due {
             // The roll has logged its failure.
             if maintenance.partitions.roll(id, active).await.is_err() {
-                self.paused_until = maintenance.node.env.now() + RETRY_PAUSE;
+                self.paused_until = node.env.now() + RETRY_PAUSE;
             }
+        }
+
+        if !due.is_empty() && node.image().brokers.len() > 1 {
+            node.env.sleep(READERS_PAUSE).await;
         }
     }
 
     fn due_segments(&self, maintenance: &Maintenance) -> Vec<(PartitionId, SegmentId)> {
-        if maintenance.node.env.now() < self.paused_until {
+        // A roll pauses appends, and a stopping node has little time to store its sessions.
+        let is_stopping = maintenance.node.is_stopping.load(Ordering::SeqCst);
+        if is_stopping || maintenance.node.env.now() < self.paused_until {
             return Vec::new();
         }
 

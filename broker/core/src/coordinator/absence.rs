@@ -1,0 +1,118 @@
+//! Notices that a node was away from its cluster for so long that it may have missed deletions.
+//!
+//! A node that follows an internal topic keeps the topic's state in memory, and learns of a deletion
+//! from a tombstone. Compaction drops tombstones after `delete.retention.ms`. A node that was cut off
+//! or paused for longer would continue behind them, and keep removed users, sessions and retained
+//! messages. Such a node restarts, and so reads its state anew.
+
+use std::{
+    sync::atomic::{AtomicI64, Ordering},
+    time::Duration,
+};
+
+use mainstem_record::{Offset, PartitionIndex};
+
+use super::{InternalTopic, replay::compacted_end};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval during a long absence, so that a returning node stops before clients find it.
+const ABSENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The shortest absence that counts, so that a very low `delete.retention.ms` restarts no node that
+/// merely lags.
+const ABSENCE_MIN: Duration = Duration::from_secs(3600);
+
+/// The last check at which a follower had read everything that was compacted.
+#[derive(Clone, Copy)]
+struct UpToDate {
+    at: Duration,
+    position: Offset,
+}
+
+// === impl UpToDate ===
+
+impl UpToDate {
+    /// Whether compaction may have dropped a tombstone that the follower has not read. The follower's
+    /// present position proves nothing, because it may have passed the gap already.
+    fn may_have_missed(self, now: Duration, compacted: Offset, retention: Duration) -> bool {
+        let is_long_ago = now.saturating_sub(self.at) > retention.max(ABSENCE_MIN);
+        is_long_ago && Offset::ZERO < self.position && self.position < compacted
+    }
+}
+
+// === impl InternalTopic ===
+
+impl InternalTopic {
+    /// Watches the `position` of a partition's follower. Asks for a restart, and returns, if the
+    /// follower may have missed tombstones.
+    pub(super) async fn watch_absence(&self, index: PartitionIndex, position: &AtomicI64) {
+        let core = &self.core;
+        let id = self.partition_id(index);
+        let mut last = UpToDate {
+            at: core.env.now(),
+            position: Offset::ZERO,
+        };
+
+        loop {
+            let is_absent = core.env.now().saturating_sub(last.at) > ABSENCE_MIN;
+            let interval = if is_absent {
+                ABSENT_CHECK_INTERVAL
+            } else {
+                CHECK_INTERVAL
+            };
+            core.env.sleep_until_tick(interval).await;
+
+            // Only a node that is in contact has a current image.
+            if core.may_be_fenced() {
+                continue;
+            }
+            let image = core.image();
+            let (Some(topic), Some(record)) = (image.topic_by_id(id.topic), image.partition(id))
+            else {
+                continue;
+            };
+
+            let now = core.env.now();
+            let compacted = compacted_end(record);
+            let retention_ms = core.partitions.topic_config(topic).delete_retention_ms;
+            let retention = Duration::from_millis(retention_ms.try_into().unwrap_or(u64::MAX));
+            if last.may_have_missed(now, compacted, retention) {
+                tracing::error!(
+                    partition = %self.partition_name(index),
+                    "this node was away for longer than delete.retention.ms, and may have missed deletions"
+                );
+                return core.outdated.cancel();
+            }
+
+            let position = Offset(position.load(Ordering::Relaxed));
+            if position >= compacted {
+                last = UpToDate { at: now, position };
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn has_missed(position: i64, hours_away: u32, compacted: i64, retention: Duration) -> bool {
+        let last = UpToDate {
+            at: HOUR,
+            position: Offset(position),
+        };
+        last.may_have_missed(HOUR + HOUR * hours_away, Offset(compacted), retention)
+    }
+
+    #[test]
+    fn only_a_compaction_during_a_long_absence_can_hide_a_deletion() {
+        let day = 24 * HOUR;
+        assert!(has_missed(10, 25, 11, day));
+        assert!(!has_missed(10, 23, 11, day));
+        assert!(!has_missed(10, 25, 10, day), "nothing unread is compacted");
+        assert!(!has_missed(0, 25, 11, day), "it holds no state");
+        assert!(!has_missed(10, 1, 11, Duration::ZERO));
+        assert!(has_missed(10, 2, 11, Duration::ZERO));
+    }
+}
