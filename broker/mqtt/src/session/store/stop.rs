@@ -42,6 +42,8 @@ pub(crate) struct Stop {
     holds_wills: AtomicBool,
     /// True once the remaining work is left to the sessions' next owners.
     has_given_up: AtomicBool,
+    /// True once a sync has been slow.
+    has_slow_disk: AtomicBool,
     /// The number of connections that have ended, and whose end is not stored.
     pub(crate) ends_left: AtomicUsize,
     /// The number of wills of those connections that are due, and still in their session's record.
@@ -77,6 +79,7 @@ impl Stop {
             is_closing_all: AtomicBool::new(false),
             holds_wills: AtomicBool::new(false),
             has_given_up: AtomicBool::new(false),
+            has_slow_disk: AtomicBool::new(false),
             ends_left: AtomicUsize::new(0),
             wills_left: AtomicUsize::new(0),
             parts: (0..partitions).map(part).collect(),
@@ -143,7 +146,7 @@ impl Sessions {
         }
 
         let ends = || self.online.len() + stop.ends_left.load(Ordering::SeqCst);
-        self.until_none_left(ends, WILLS_HELD_MAX).await;
+        self.until_done(ends, WILLS_HELD_MAX).await;
         stop.holds_wills.store(false, Ordering::SeqCst);
     }
 
@@ -190,13 +193,19 @@ impl Sessions {
             // The number of tasks alone can stay the same while one will follows another.
             tasks => tasks + self.stop.wills_left.load(Ordering::SeqCst),
         };
-        loop {
-            let mut waited = self.until_none_left(work, ENDINGS_WAIT).await;
-            if waited == Waited::Stalled && self.may_fail_over() {
-                waited = self.until_none_left(work, FAILOVER_WAIT).await;
-            }
 
-            // A slow disk is no reason to give up, because the log's close would wait for it too.
+        let waited = self.until_done(work, ENDINGS_WAIT).await;
+        if waited == Waited::Stalled && self.may_fail_over() {
+            return self.until_done(work, FAILOVER_WAIT).await;
+        }
+        waited
+    }
+
+    /// Like [`Self::until_none_left`], but a slow disk excuses any stall. The log's close would wait
+    /// for that disk too.
+    async fn until_done(&self, work: impl Fn() -> usize, stall: Duration) -> Waited {
+        loop {
+            let waited = self.until_none_left(&work, stall).await;
             if waited != Waited::Stalled || !self.is_disk_slow().await {
                 return waited;
             }
@@ -214,15 +223,19 @@ impl Sessions {
         has_other_broker && !self.core.is_isolated()
     }
 
-    /// Whether the sync of a partition that this node leads takes longer than [`SLOW_SYNC`].
+    /// Whether the sync of a partition that this node leads has taken longer than [`SLOW_SYNC`] during
+    /// this stop. One such sync suffices, because a test cannot see all that waits for the disk.
     async fn is_disk_slow(&self) -> bool {
+        let has_slow_disk = &self.stop.has_slow_disk;
         for partition in self.core.led_partitions() {
-            let synced = self.core.env.timeout(SLOW_SYNC, partition.sync()).await;
-            if synced.is_err() {
-                return true;
+            if has_slow_disk.load(Ordering::SeqCst) {
+                break;
             }
+
+            let synced = self.core.env.timeout(SLOW_SYNC, partition.sync()).await;
+            has_slow_disk.fetch_or(synced.is_err(), Ordering::SeqCst);
         }
-        false
+        has_slow_disk.load(Ordering::SeqCst)
     }
 
     /// Waits until `work` is zero, or has been the same for `stall`, or the deadline has passed.

@@ -34,8 +34,8 @@ const FLAGS: &[(&str, &str)] = &[
     ("mainstem.journal.bytes", "4194304"),
     ("mainstem.io.shards", "1"),
 ];
-/// A latency of the disk with which a stop needs between 30 and 60 s.
-const VERY_SLOW: Duration = Duration::from_secs(6);
+/// A latency of the disk with which a stop needs between 30 and 80 s.
+const VERY_SLOW: Duration = Duration::from_secs(4);
 
 /// A node with [`DEVICES`] devices. Each has a persistent session and a will, and has acknowledged a
 /// command.
@@ -54,6 +54,7 @@ struct Leftovers {
     logged: Arc<Mutex<Option<Leftover>>>,
 }
 
+#[derive(Debug, PartialEq)]
 struct Leftover {
     at: Duration,
     fields: BTreeMap<&'static str, String>,
@@ -245,7 +246,7 @@ fn stop_stores_every_position_and_will_in_few_batches() {
         let mut site = Site::start(&world, &[]).await;
         let before = site.partition(SESSIONS).ends().log_end;
         let wills = site.partition(WILLS);
-        assert!(site.stop().await.is_none());
+        assert_eq!(site.stop().await, None);
         assert_eq!(wills.ends().log_end.0, DEVICES as i64);
 
         site.restart().await;
@@ -273,7 +274,7 @@ fn no_will_is_written_before_all_positions_are_durable() {
             assert!(durable >= 2 * DEVICES as i64, "{durable} records");
         };
         let leftover = Site::stop_while(&site.node, &site.clock, watching).await;
-        assert!(leftover.is_none());
+        assert_eq!(leftover, None);
     });
 }
 
@@ -282,7 +283,7 @@ fn disconnect_that_arrives_before_the_close_cancels_the_will() {
     mainstem_simulation::run(1, |world| async move {
         let mut site = Site::start(&world, &[]).await;
         site.nodes.set_disk_latency(ONE, Duration::from_millis(200));
-        assert!(site.stop_as_a_device_leaves().await.is_none());
+        assert_eq!(site.stop_as_a_device_leaves().await, None);
 
         site.restart().await;
         assert_eq!(site.wills().await, Vec::from_iter(clients().skip(1)));
@@ -315,7 +316,7 @@ fn longer_drain_time_gives_a_slow_stop_longer() {
     mainstem_simulation::run(1, |world| async move {
         let mut site = Site::start(&world, &[("mainstem.drain.ms", "60000")]).await;
         site.nodes.set_disk_latency(ONE, VERY_SLOW);
-        assert!(site.stop_as_a_device_leaves().await.is_none());
+        assert_eq!(site.stop_as_a_device_leaves().await, None);
 
         site.restart().await;
         assert_eq!(site.wills().await, Vec::from_iter(clients().skip(1)));
@@ -327,7 +328,7 @@ fn connections_that_are_aborted_at_once_are_stored_too() {
     mainstem_simulation::run(1, |world| async move {
         let mut site = Site::start(&world, &[("mainstem.drain.ms", "0")]).await;
         let wills = site.partition(WILLS);
-        assert!(site.stop().await.is_none());
+        assert_eq!(site.stop().await, None);
         assert_eq!(wills.ends().log_end.0, DEVICES as i64);
 
         site.restart().await;
