@@ -226,10 +226,14 @@ fn planned_handovers_neither_lose_nor_repeat_nor_reorder_a_reading() {
 
 #[test]
 fn below_level_6_readings_are_lost_and_none_is_repeated() {
-    let got = mainstem_simulation::run(3, |world| run(world, 3, "5"));
-    assert!(got.kafka.len() < got.sent.len());
-    assert!(got.only_member.len() < got.kafka.len());
-    for readings in [&got.kafka, &got.subscriber, &got.only_member] {
-        assert!(readings.is_sorted_by(|one, next| one < next));
-    }
+    // A loss needs a reading in flight at the right moment, which not every schedule has.
+    let has_lost = (3..12).any(|seed| {
+        let got = mainstem_simulation::run(seed, |world| run(world, seed, "5"));
+        for readings in [&got.kafka, &got.subscriber, &got.only_member] {
+            assert!(readings.is_sorted_by(|one, next| one < next), "seed {seed}");
+        }
+
+        got.only_member.len() < got.kafka.len() && got.kafka.len() < got.sent.len()
+    });
+    assert!(has_lost);
 }
