@@ -162,6 +162,9 @@ pub(crate) async fn serve(
         }
     }
 
+    // The process ends after the drain. Freeing a million sessions first would take several seconds.
+    std::mem::forget(node.broker.clone());
+
     systemd::status("draining");
     serving.drain().await;
     tracing::info!("drained");

@@ -94,6 +94,8 @@ impl RunningNode {
     /// Drains the node and ends its threads, as SIGTERM does.
     pub(crate) fn stop(self) -> Outcome<()> {
         let Self { workers, node, .. } = self;
+        // As in `mainstem serve`, the sessions are not freed.
+        std::mem::forget(node.broker.clone());
         workers.block_on(async move { node.try_drain().await })?;
         workers.shut_down(BLOCKED_THREADS_WAIT_MAX);
         Ok(())

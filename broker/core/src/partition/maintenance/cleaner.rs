@@ -5,7 +5,11 @@
 //! between two steps leaves either files that are removed later, or a commit that the next start
 //! applies.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use mainstem_config::TopicConfig;
 use mainstem_env::Timeline;
@@ -139,6 +143,11 @@ impl Cleaner {
     /// false if no partition needs compaction, or if the compaction failed.
     pub(super) async fn round(&mut self) -> bool {
         self.trim_all().await;
+        if self.maintenance.node.is_stopping.load(Ordering::SeqCst) {
+            // The node needs its CPU to store its sessions in time.
+            return false;
+        }
+
         self.early_rolls.run(&self.maintenance).await;
 
         let Some(candidate) = self.choose().await else {
