@@ -38,7 +38,7 @@ pub(crate) enum ServeError {
     Listen { error: StartError, setting: String },
     #[error("metrics: {0}")]
     Metrics(#[from] prometheus::Error),
-    #[error("failed to restart after a disk failure: {0}")]
+    #[error("failed to restart: {0}")]
     Restart(std::io::Error),
     #[error("failed to create {}: {error}; choose another place with TMPDIR", .path.display())]
     TemporaryDirectory {
@@ -101,8 +101,8 @@ impl Signals {
     }
 }
 
-/// Runs a node until SIGTERM or SIGINT, and then drains the node. After a disk failure, drains the
-/// node and restarts the process.
+/// Runs a node until SIGTERM or SIGINT, and then drains the node. After a disk failure or a long
+/// absence from the cluster, drains the node and restarts the process.
 pub(crate) async fn serve(
     env: Env,
     mut config: Config,

@@ -24,6 +24,7 @@ const ABSENCE_MIN: Duration = Duration::from_secs(3600);
 /// The last check at which a follower had read everything that was compacted.
 #[derive(Clone, Copy)]
 struct UpToDate {
+    /// The uptime, which includes a suspend or a pause of the machine.
     at: Duration,
     position: Offset,
 }
@@ -31,11 +32,15 @@ struct UpToDate {
 // === impl UpToDate ===
 
 impl UpToDate {
+    fn is_absent(self, now: Duration) -> bool {
+        now.saturating_sub(self.at) > ABSENCE_MIN
+    }
+
     /// Whether compaction may have dropped a tombstone that the follower has not read. The follower's
     /// present position proves nothing, because it may have passed the gap already.
     fn may_have_missed(self, now: Duration, compacted: Offset, retention: Duration) -> bool {
-        let is_long_ago = now.saturating_sub(self.at) > retention.max(ABSENCE_MIN);
-        is_long_ago && Offset::ZERO < self.position && self.position < compacted
+        let may_have_expired = now.saturating_sub(self.at) > retention;
+        self.is_absent(now) && may_have_expired && self.position < compacted
     }
 }
 
@@ -48,21 +53,29 @@ impl InternalTopic {
         let core = &self.core;
         let id = self.partition_id(index);
         let mut last = UpToDate {
-            at: core.env.now(),
+            at: core.env.uptime(),
             position: Offset::ZERO,
         };
 
         loop {
-            let is_absent = core.env.now().saturating_sub(last.at) > ABSENCE_MIN;
-            let interval = if is_absent {
+            let interval = if last.is_absent(core.env.uptime()) {
                 ABSENT_CHECK_INTERVAL
             } else {
                 CHECK_INTERVAL
             };
             core.env.sleep_until_tick(interval).await;
+            core.env.clocks_compared().await;
 
-            // Only a node that is in contact has a current image.
-            if core.may_be_fenced() {
+            let now = core.env.uptime();
+            let position = Offset(position.load(Ordering::Relaxed));
+            if position == Offset::ZERO {
+                // A follower that has read nothing keeps nothing that could be deleted.
+                last.at = now;
+                continue;
+            }
+
+            // After a suspend, a node seems to be in contact although its image is old.
+            if core.may_be_fenced() || (last.is_absent(now) && !core.has_current_metadata().await) {
                 continue;
             }
             let image = core.image();
@@ -71,7 +84,6 @@ impl InternalTopic {
                 continue;
             };
 
-            let now = core.env.now();
             let compacted = compacted_end(record);
             let retention_ms = core.partitions.topic_config(topic).delete_retention_ms;
             let retention = Duration::from_millis(retention_ms.try_into().unwrap_or(u64::MAX));
@@ -83,7 +95,6 @@ impl InternalTopic {
                 return core.outdated.cancel();
             }
 
-            let position = Offset(position.load(Ordering::Relaxed));
             if position >= compacted {
                 last = UpToDate { at: now, position };
             }
@@ -111,7 +122,7 @@ mod tests {
         assert!(has_missed(10, 25, 11, day));
         assert!(!has_missed(10, 23, 11, day));
         assert!(!has_missed(10, 25, 10, day), "nothing unread is compacted");
-        assert!(!has_missed(0, 25, 11, day), "it holds no state");
+        assert!(has_missed(0, 25, 11, day), "it was cut off while loading");
         assert!(!has_missed(10, 1, 11, Duration::ZERO));
         assert!(has_missed(10, 2, 11, Duration::ZERO));
     }

@@ -12,7 +12,7 @@ use mainstem_record::{
 use mainstem_simulation::run;
 
 use super::{
-    node::{Cluster, INDEX, caller},
+    node::{Cluster, INDEX, caller, host},
     publishes::connect_with_expiry,
     remote_read::{fetch_partition, read_all},
 };
@@ -214,13 +214,18 @@ fn presence_does_not_hold_back_the_compaction_of_idle_sessions() {
 
 #[test]
 fn node_that_has_slept_through_a_compaction_for_a_day_asks_for_a_restart() {
-    for (hours, is_outdated) in [(23, false), (25, true)] {
+    for (hours, is_suspend, is_outdated) in
+        [(23, false, false), (25, false, true), (25, true, true)]
+    {
         run(1, move |world| async move {
             let flags = &[("mqtt.sessions.partitions", "1")];
             let cluster = Cluster::start_with(world.clone(), flags).await;
             let _known = connect_with_expiry(&cluster.nodes[&1].broker, "known", 60).await;
             cluster.env.sleep(Duration::from_secs(30)).await;
 
+            if is_suspend {
+                world.host_clock(host(3)).suspend_in_pauses();
+            }
             cluster.nodes[&3].process.pause();
             cluster.env.sleep(Duration::from_secs(30)).await;
             outgrow_sessions(&cluster).await;
