@@ -135,6 +135,13 @@ impl<'s> Inbound<'s> {
         matches!(self.step, Some(Step::Subscribe(_)))
     }
 
+    /// Whether a decoded PUBLISH is still to be enqueued with the broker.
+    pub(crate) fn has_unsent_publish(&self) -> bool {
+        matches!(self.step, Some(Step::Publish(_)))
+            || !self.burst.is_empty()
+            || self.retry_state != RetryState::Flowing
+    }
+
     /// Whether nothing waits for the broker.
     pub(crate) fn is_idle(&self) -> bool {
         self.step.is_none()

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Shell;
 use crate::{
-    codec::packet::PacketType,
+    codec::{Frame, packet::PacketType},
     shell::{
         deadlines::before,
         end::{CLOSE_STEP_TIMEOUT, End},
@@ -20,26 +20,35 @@ use crate::{
 // === impl Shell ===
 
 impl Shell<'_> {
-    /// Serves a drained connection up to a DISCONNECT that has arrived. If there is none, or the
-    /// packets before it take too long, the connection still ends as drained.
+    /// Serves a drained connection up to a DISCONNECT that has arrived. If there is none, or a
+    /// publish before it cannot be enqueued in time, the connection still ends as drained.
     pub(super) async fn finish_if_client_leaves(&mut self) {
         let context = self.context;
         let deadline = context.env.now() + CLOSE_STEP_TIMEOUT;
         let reading = poll_fn(|task| self.poll_arrived(task));
         before(&context.env, deadline, pin!(reading)).await;
 
-        let disconnects = self
-            .input
-            .peek(context.packet_bytes_max, PacketType::Disconnect);
-        if disconnects.is_empty() {
+        let Some(disconnect) = self.buffered(PacketType::Disconnect) else {
             return;
-        }
+        };
 
         self.end = None;
         self.deadlines.cancel_drain();
         self.throttle.lift();
         let no_drain = CancellationToken::new();
         before(&context.env, deadline, pin!(self.serve(&no_drain))).await;
+
+        let loses_publish =
+            self.inbound.has_unsent_publish() || self.buffered(PacketType::Publish).is_some();
+        if self.end.is_none() && !loses_publish {
+            self.packet(disconnect);
+        }
         self.end(End::Shutdown);
+    }
+
+    /// Returns the first packet of a type in the input, and leaves it there.
+    fn buffered(&self, kind: PacketType) -> Option<Frame> {
+        let frames = self.input.peek(self.context.packet_bytes_max, kind);
+        frames.into_iter().next()
     }
 }

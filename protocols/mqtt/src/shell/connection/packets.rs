@@ -147,7 +147,7 @@ impl Shell<'_> {
         }
     }
 
-    fn packet(&mut self, frame: Frame) {
+    pub(super) fn packet(&mut self, frame: Frame) {
         self.has_unanswered_tickets = false;
         self.context.metrics.received(frame.first);
         let packet = match Packet::decode(frame, self.peer.version, &self.context.limits) {
