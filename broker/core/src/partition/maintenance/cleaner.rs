@@ -126,7 +126,8 @@ impl Cleaner {
     /// Compacts and repacks in turn until the broker stops.
     pub(super) async fn run(mut self, mut repacker: Repacker) {
         let maintenance = self.maintenance.clone();
-        loop {
+        // A stopping node needs its CPU to store its sessions, and a roll would pause their appends.
+        while !maintenance.node.is_stopping.load(Ordering::SeqCst) {
             let worked = tokio::select! {
                 biased;
                 () = maintenance.node.stop.cancelled() => return,
@@ -143,11 +144,6 @@ impl Cleaner {
     /// false if no partition needs compaction, or if the compaction failed.
     pub(super) async fn round(&mut self) -> bool {
         self.trim_all().await;
-        if self.maintenance.node.is_stopping.load(Ordering::SeqCst) {
-            // The node needs its CPU to store its sessions in time.
-            return false;
-        }
-
         self.early_rolls.run(&self.maintenance).await;
 
         let Some(candidate) = self.choose().await else {

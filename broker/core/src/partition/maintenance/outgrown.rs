@@ -5,7 +5,7 @@
 //! So the cleaner rolls a partition once its uncompacted records outweigh the compacted ones, and
 //! then compacts it as it would any other.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::time::Duration;
 
 use mainstem_config::TopicConfig;
 use mainstem_env::Timeline;
@@ -59,9 +59,7 @@ impl EarlyRolls {
     }
 
     fn due_segments(&self, maintenance: &Maintenance) -> Vec<(PartitionId, SegmentId)> {
-        // A roll pauses appends, and a stopping node has little time to store its sessions.
-        let is_stopping = maintenance.node.is_stopping.load(Ordering::SeqCst);
-        if is_stopping || maintenance.node.env.now() < self.paused_until {
+        if maintenance.node.env.now() < self.paused_until {
             return Vec::new();
         }
 

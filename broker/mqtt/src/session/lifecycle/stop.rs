@@ -86,9 +86,11 @@ impl SessionLifecycle {
         let entry = entry.clone();
         Box::pin(async move {
             let stored = lifecycle.leave_at_stop(&entry, epoch, &end).await;
+            let stop = &lifecycle.sessions.stop;
             if is_settled(&stored) {
-                let stop = &lifecycle.sessions.stop;
                 stop.ends_left.fetch_sub(1, Ordering::SeqCst);
+            } else {
+                stop.ends_failed.fetch_add(1, Ordering::SeqCst);
             }
         })
     }

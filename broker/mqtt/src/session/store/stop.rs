@@ -46,6 +46,8 @@ pub(crate) struct Stop {
     has_slow_disk: AtomicBool,
     /// The number of connections that have ended, and whose end is not stored.
     pub(crate) ends_left: AtomicUsize,
+    /// The number of those ends that have failed, and so are not waited for.
+    pub(crate) ends_failed: AtomicUsize,
     /// The number of wills of those connections that are due, and still in their session's record.
     pub(crate) wills_left: AtomicUsize,
     /// By partition of `__mqtt_sessions`.
@@ -81,6 +83,7 @@ impl Stop {
             has_given_up: AtomicBool::new(false),
             has_slow_disk: AtomicBool::new(false),
             ends_left: AtomicUsize::new(0),
+            ends_failed: AtomicUsize::new(0),
             wills_left: AtomicUsize::new(0),
             parts: (0..partitions).map(part).collect(),
         }
@@ -138,14 +141,17 @@ impl Sessions {
     }
 
     /// Waits until the ends of all connections are stored, if the wills have to wait for that. The
-    /// ends may be stuck at a partition that is down, so a stall releases the wills for good.
+    /// ends may be stuck at a partition that is down, so a stall on a quick disk releases the wills.
     pub(crate) async fn until_wills_may_follow(&self) {
         let stop = &self.stop;
         if !stop.holds_wills.load(Ordering::SeqCst) {
             return;
         }
 
-        let ends = || self.online.len() + stop.ends_left.load(Ordering::SeqCst);
+        let ends = || {
+            let failed = stop.ends_failed.load(Ordering::SeqCst);
+            self.online.len() + stop.ends_left.load(Ordering::SeqCst) - failed
+        };
         self.until_done(ends, WILLS_HELD_MAX).await;
         stop.holds_wills.store(false, Ordering::SeqCst);
     }
