@@ -74,6 +74,7 @@ pub(crate) fn compile<T>(
         })
     };
     let documents: Vec<Value> = source.files.iter().map(parse).collect::<Result<_, _>>()?;
+
     compile(&documents).map_err(|mut fault| {
         let found =
             source
@@ -90,6 +91,7 @@ pub(crate) fn compile<T>(
                     Some((index, search.deserialize(&mut parser).err()?.line()))
                 });
         let (index, line) = found.unwrap_or((0, 1));
+
         if let Some(missing) = &mut fault.missing {
             missing.referrer = index;
         }

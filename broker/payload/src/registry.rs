@@ -63,6 +63,7 @@ impl Source {
             }
             Format::Avro | Format::Json => Vec::new(),
         };
+
         let mut entries = Vec::new();
         for (file, names) in self.in_dependency_order()? {
             let referred = names
@@ -71,6 +72,7 @@ impl Source {
             let references = Vec::from_iter(
                 referred.map(|other| (reference_name(other), self.subject_of(other, subject))),
             );
+
             // Serializers register no reference to a file that registries have built in.
             let own = references.iter().filter(|(name, _)| !is_built_in(name));
             let texts = self
@@ -88,6 +90,7 @@ impl Source {
                 references,
             });
             forms.dedup();
+
             entries.push(RegistryEntry {
                 subject: self.subject_of(file, subject),
                 forms,

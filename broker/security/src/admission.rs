@@ -214,6 +214,7 @@ impl AdmissionShared {
                 return None;
             }
         };
+
         live.revocation.get_or_init(|| revocation);
         if let Some(waker) = live.waker.lock().take() {
             waker.wake();

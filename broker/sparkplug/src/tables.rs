@@ -164,6 +164,7 @@ impl Reading {
         let Some(table) = declared.and_then(|declared| declared.members.as_deref()) else {
             return Ok(());
         };
+
         for member in metrics(template) {
             let member = member?;
             converter.budget.spend(self.name.len())?;
@@ -178,6 +179,7 @@ impl Reading {
                 timestamp_ms: member.timestamp.unwrap_or(self.timestamp_ms),
                 quality: member.quality()?.unwrap_or(self.quality),
             };
+
             match table.by_name.get(resolved.name.as_str()) {
                 Some(declared) if declared.members.is_none() => readings.push(reading),
                 _ => reading.add_members(&member, table, converter, readings)?,

@@ -305,6 +305,7 @@ impl Offsets {
             self.causes.apply(id, record);
             self.causes.forget_ended();
         }
+
         let entry = match record.batch {
             BatchKind::Plain if cuts.is_some() => None,
             BatchKind::Plain => Store::Offsets.entry(record),
@@ -324,6 +325,7 @@ impl Offsets {
                 ))
             }
         };
+
         if let Some(entry) = entry {
             self.newest.entry(id.index).or_default().apply(entry);
         }

@@ -245,6 +245,7 @@ impl Broker {
             else {
                 continue;
             };
+
             let entries = partitions
                 .get(&id)
                 .map_or(&[][..], |stored| &stored.entries);
@@ -254,6 +255,7 @@ impl Broker {
             let awaits_other = record.segments.iter().any(|segment| {
                 segment.bytes > 0 && segment.complete.is_empty() && !packs.contains(&segment.id)
             });
+
             // Retention and compaction may have removed restored segments.
             let compacted = record
                 .segments
@@ -265,6 +267,7 @@ impl Broker {
             let has_left_out = entries
                 .iter()
                 .any(|entry| entry.end > removed_below && !named.contains(&entry.id));
+
             if awaits_other || has_left_out {
                 return Err(BackupError::OtherRecords(self.core.partition_name(id)));
             }

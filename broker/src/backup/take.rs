@@ -268,6 +268,7 @@ impl Broker {
             missing: Vec::new(),
         };
         writer.write(Line::FIRST).await?;
+
         for store in [
             Store::Users,
             Store::Sessions,
@@ -294,6 +295,7 @@ impl Broker {
                 }
             }
         }
+
         Ok(writer)
     }
 }

@@ -131,6 +131,7 @@ fn segment(image: &Image, record: &PartitionRecord, segment: &SegmentRecord) -> 
         metadata::SegmentState::Sealed => SegmentState::Sealed,
         metadata::SegmentState::Deleting => return None,
     };
+
     let is_open = segment.state.is_open();
     let copy = |node: &BrokerId| {
         let broker = image.brokers.get(node);
@@ -148,6 +149,7 @@ fn segment(image: &Image, record: &PartitionRecord, segment: &SegmentRecord) -> 
             live: broker.is_some_and(|known| !known.fenced),
         }
     };
+
     Some(Segment {
         state,
         base_offset: segment.base.0,

@@ -215,6 +215,7 @@ impl ClusterAdmin {
             } else {
                 None
             };
+
             let holdings = image.holdings(node);
             let others = image.brokers.values();
             let others: Vec<&Broker> = others
@@ -224,6 +225,7 @@ impl ClusterAdmin {
                 .partitions()
                 .filter(|(_, topic, record)| record.replication_factor(topic) > others.len());
             let offline = others.iter().filter(|other| other.fenced);
+
             Ok(DrainStatus {
                 node: node.0,
                 state: if found.removed {
@@ -283,10 +285,12 @@ impl ClusterAdmin {
             let command = Command::RemoveBroker { member, force };
             self.node.metadata.propose(command).await?;
             tracing::info!(%node, force, "node removed on request");
+
             if node == self.node.node_id() {
                 // This node leaves the quorum before stopping, and then gets no confirmation.
                 return Ok(());
             }
+
             let is_member = || {
                 self.node
                     .metadata
@@ -299,6 +303,7 @@ impl ClusterAdmin {
             while is_live && is_member() && self.node.env.now() < deadline {
                 self.node.env.sleep(PAUSE).await;
             }
+
             for _ in 1..REMOVE_ATTEMPTS {
                 if !is_member() || self.node.metadata.remove_node(node).await.is_ok() {
                     return Ok(());

@@ -139,6 +139,7 @@ impl ClusterAdmin {
                 outcomes.insert(*id, Err(error));
             }
         }
+
         loop {
             let image = self.node.image();
             let mut moves: BTreeMap<BrokerId, Vec<_>> = BTreeMap::new();
@@ -159,9 +160,11 @@ impl ClusterAdmin {
                     }
                 }
             }
+
             if partitions.iter().all(|id| outcomes.contains_key(id)) {
                 return;
             }
+
             for (leader, moves) in moves {
                 for moves in moves.chunks(TRANSFERS_PER_CALL) {
                     if leader == self.node.node_id() {
@@ -174,6 +177,7 @@ impl ClusterAdmin {
                     }
                 }
             }
+
             self.node.env.sleep(RETRY_PAUSE).await;
         }
     }

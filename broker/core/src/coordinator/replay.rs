@@ -244,6 +244,7 @@ impl InternalTopic {
     ) -> Result<(), BrokerError> {
         let index = partition.id().index;
         let mut from = partition.ends().log_start.max(Offset(position.next));
+
         while from < end {
             let read = Read {
                 from,
@@ -266,6 +267,7 @@ impl InternalTopic {
                 }
                 Err(error) => return Err(self.broken(index, &error)),
             };
+
             for run in chunk.batches {
                 for batch in Batches::new(run) {
                     let (_, bytes) = batch.map_err(|error| self.broken(index, &error))?;
@@ -275,6 +277,7 @@ impl InternalTopic {
                     })?;
                 }
             }
+
             from = chunk.next;
             position.next = from.0;
         }
@@ -401,6 +404,7 @@ impl InternalTopic {
     ) -> Result<(), BrokerError> {
         let notify = Arc::new(Notify::new());
         let _subscription = reader.subscribe(&notify);
+
         loop {
             let end = reader.ends().committed_end;
             if *from >= end {
@@ -416,6 +420,7 @@ impl InternalTopic {
                     return Ok(());
                 }
             }
+
             let read = Read {
                 from: *from,
                 bytes_max: REPLAY_READ_BYTES,
@@ -430,12 +435,14 @@ impl InternalTopic {
                 }
                 Err(error) => return Err(self.broken(index, &error)),
             };
+
             for run in chunk.batches {
                 for batch in Batches::new(run) {
                     let (_, bytes) = batch.map_err(|error| self.broken(index, &error))?;
                     self.replay_batch(index, &bytes, *from, each)?;
                 }
             }
+
             if chunk.next <= *from {
                 return Ok(());
             }

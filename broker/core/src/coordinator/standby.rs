@@ -59,12 +59,14 @@ pub(super) async fn follow<C: Coordinated>(
             let slot = |index: &PartitionIndex| (*index, all.entry(*index).or_default().clone());
             followed.iter().map(slot).collect()
         };
+
         for (index, slot) in slots {
             let mut standby = slot.lock().await;
             // A load has taken the standby meanwhile.
             if !standbys.0.lock().contains_key(&index) {
                 continue;
             }
+
             while !log.resumes(index, &mut standby.position) && standby.position.next > 0 {
                 *standby = Standby::default();
             }
@@ -72,6 +74,7 @@ pub(super) async fn follow<C: Coordinated>(
             let mut each = |record: ReplayRecord<'_>| C::replay(replayed, &record);
             log.read_followed(index, position, &mut each).await;
         }
+
         if !followed.is_empty() {
             log.env().sleep_until_tick(PAUSE).await;
         } else if changes.changed().await.is_err() {

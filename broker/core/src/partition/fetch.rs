@@ -456,6 +456,7 @@ impl FetchPartition {
             let node = &self.fetch_path.node;
             let source = self.clone();
             let reading = Box::pin(async move { source.read_anywhere(read).await });
+
             if self
                 .fetch_path
                 .tiering
@@ -471,6 +472,7 @@ impl FetchPartition {
                     .and_then(Result::ok)
                     .unwrap_or(Ok(Chunk::empty(from)));
             }
+
             let key = ReadKey {
                 partition: self.id(),
                 from,

@@ -79,6 +79,7 @@ pub fn merge<T: Item>(answers: Answers<Scan<T>>, limit: usize) -> Page<T> {
     items.retain(|(key, _)| horizon.as_ref().is_none_or(|horizon| key <= horizon));
     items.sort_by(|one, other| (&one.0, one.1.is_stale()).cmp(&(&other.0, other.1.is_stale())));
     items.dedup_by(|later, earlier| later.0 == earlier.0);
+
     let mut collector = Collector::new(limit);
     for (key, item) in items {
         if !collector.examine(&key, || Some(item)) {

@@ -161,6 +161,7 @@ impl Item {
             | Append::TransactionalRecords { .. }
             | Append::Marker { .. } => return Err(AppendError::NotLeader),
         };
+
         Ok(Self {
             payload,
             ack,

@@ -353,14 +353,17 @@ impl Tiering {
                     Ok(answer) => return Ok(answer),
                     Err(failure) => failure,
                 };
+
                 if let Fault::Unavailable(error) = &failure.fault {
                     tracing::debug!(key = %failure.key, error, "failed to read from the store");
                     break;
                 }
+
                 self.node.metadata.barrier().await.map_err(|_| UNANSWERED)?;
                 if self.tiered(id, from)? != tiered {
                     continue;
                 }
+
                 if !tier.reads.is_confirmed(&failure, self.node.env.now()) {
                     if failure.fault == Fault::Missing {
                         tier.check().await.map_err(|_| UNANSWERED)?;
@@ -370,6 +373,7 @@ impl Tiering {
                     }
                     self.report_damage(tier, id, &failure);
                 }
+
                 if tier.reads.awaits_repair(failure.key, self.node.env.now()) {
                     break;
                 }
@@ -377,6 +381,7 @@ impl Tiering {
             }
             Err(UNANSWERED)
         };
+
         let answer = self.node.env.timeout(limit, Box::pin(attempts)).await;
         answer.unwrap_or(Err(UNANSWERED))
     }

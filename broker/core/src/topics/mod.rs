@@ -466,6 +466,7 @@ fn check_assigned(
         .and_then(|factor| usize::try_from(factor).ok())
         .or_else(|| assigned.first().map(Vec::len))
         .unwrap_or(0);
+
     let is_legal = |replicas: &Vec<BrokerId>| {
         let distinct: BTreeSet<BrokerId> = replicas.iter().copied().collect();
         let is = |id: &BrokerId, is: fn(&mainstem_metadata::Broker) -> bool| {
@@ -480,6 +481,7 @@ fn check_assigned(
     if assigned.iter().all(is_legal) {
         return Ok(());
     }
+
     let message = format!(
         "each partition must be assigned to {wanted} distinct registered broker(s), \
          at least one of them alive"

@@ -58,11 +58,13 @@ impl Groups {
             if request.topics.is_empty() && !answers.is_empty() {
                 return answers;
             }
+
             let coordinator = &self.coordinator;
             let group = match coordinator.group_for_commit(caller, permit, request.generation) {
                 Ok(group) => group,
                 Err(error) => return [answers, coordinator.reject_all(&request, error)].concat(),
             };
+
             let request = Arc::new(request);
             let (sender, receiver) = oneshot::channel();
             let task = coordinator.clone();
@@ -75,6 +77,7 @@ impl Groups {
                 let _ = sender.send(answer);
             };
             coordinator.world.spawn("offset commit", Box::pin(run));
+
             let lost = |_| answer_all(&request, ErrorCode::CoordinatorNotAvailable);
             answers.extend(receiver.await.unwrap_or_else(lost));
             answers

@@ -189,15 +189,18 @@ impl Coordinator {
                 (data.begin_write(), data.is_dead())
             };
             let Some(write) = write else { break };
+
             let result = if is_dead {
                 Err(ErrorCode::CoordinatorNotAvailable)
             } else {
                 self.append_write(&group, &write).await
             };
+
             self.act(&group, |data, now| {
                 for id in &write.stores {
                     data.machine.stored(now, *id, result);
                 }
+
                 let Some(mut waiters) = data.journal.in_flight.take() else {
                     return;
                 };
@@ -213,6 +216,7 @@ impl Coordinator {
                 answer(waiters, result);
             });
         }
+
         self.drop_if_vacant(&group);
     }
 

@@ -132,6 +132,7 @@ impl Groups {
                 Ok(permit) => permit,
                 Err(error) => return SyncAnswer::rejected(error),
             };
+
             let coordinator = &self.coordinator;
             if let Err(error) = coordinator.check_request(&request.group) {
                 return SyncAnswer::rejected(error);
@@ -141,6 +142,7 @@ impl Groups {
                 Ok(None) => return SyncAnswer::rejected(ErrorCode::UnknownMemberId),
                 Err(error) => return SyncAnswer::rejected(error),
             };
+
             for (_, assignment) in &mut request.assignments {
                 *assignment = Bytes::copy_from_slice(assignment);
             }
@@ -155,6 +157,7 @@ impl Groups {
                 }
                 answer
             });
+
             self.abandon_if_closed(&group);
             if let Err(error) = durable(&group, ticket).await {
                 return SyncAnswer::rejected(error);
@@ -229,6 +232,7 @@ impl Groups {
                 let unknown = |member| (member, ErrorCode::UnknownMemberId);
                 return Ok(members.into_iter().map(unknown).collect());
             };
+
             for member in &members {
                 tracing::debug!(
                     group = %group.name,
@@ -237,6 +241,7 @@ impl Groups {
                     "leave"
                 );
             }
+
             let (results, ticket) = coordinator.act_durably(&group, |data, now| {
                 let Some(consumer) = data.live_consumer() else {
                     return data.machine.leave(now, &members);

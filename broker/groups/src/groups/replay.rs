@@ -167,6 +167,7 @@ impl Replayed {
                         .or_default()
                         .insert(group.as_str().into());
                 }
+
                 let table = &mut self.groups.entry(group).or_default().offsets;
                 match value {
                     None => table.remove(&topic, partition),

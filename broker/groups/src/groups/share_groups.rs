@@ -175,6 +175,7 @@ impl Groups {
             self.check_share_groups()?;
             let permit = rights.group(op::Read, id)?;
             coordinator.check_request(id)?;
+
             let mut answers = take_denied(rights, &mut topics);
             let mut starts = BTreeMap::new();
             for CommitTopic { name, partitions } in topics {
@@ -194,6 +195,7 @@ impl Groups {
                 let partitions = partitions.into_iter().map(check).collect();
                 answers.push(CommitTopicAnswer { name, partitions });
             }
+
             let group = coordinator.group_or_new(caller, permit)?;
             coordinator
                 .reset(group, Reset::To(Vec::from_iter(starts)))
@@ -308,6 +310,7 @@ impl Coordinator {
         if !is_free() {
             return Ok(false);
         }
+
         let clearing = async {
             if group.name.len() > Shares::GROUP_ID_BYTES_MAX {
                 let message = format!(
@@ -316,6 +319,7 @@ impl Coordinator {
                 );
                 return Err(GroupError::new(ErrorCode::InvalidRequest, message));
             }
+
             // The tombstone that confirms the term must not overtake the record of a classic group.
             let _alone = group.order.write().await;
             if !is_free() {
@@ -331,6 +335,7 @@ impl Coordinator {
             }
             Ok(true)
         };
+
         clearing.await.inspect_err(|_| self.drop_if_vacant(group))
     }
 

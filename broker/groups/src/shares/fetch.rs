@@ -213,6 +213,7 @@ impl ShareExchange<'_> {
             bytes_taken: 0,
             is_answered: false,
         };
+
         for (source, partition) in &sources.all {
             if budget.records_left == 0 {
                 break;
@@ -224,6 +225,7 @@ impl ShareExchange<'_> {
             {
                 continue;
             }
+
             let selection = Selection {
                 id: partition.id,
                 member: self.member,
@@ -235,6 +237,7 @@ impl ShareExchange<'_> {
                 taken: ShareOutcome::default(),
             };
             self.selections.push((partition.clone(), selection));
+
             let window = partition.with_ledger(|ledger| ledger.window(partition.id));
             let read = self.acquire_in(source, partition, &mut budget).await;
             let empty = self
@@ -243,6 +246,7 @@ impl ShareExchange<'_> {
             if empty.is_none() {
                 continue;
             }
+
             if let Err(code) = read {
                 self.outcomes.entry(partition.id).or_default().error = Some(code);
                 budget.is_answered = true;
@@ -252,6 +256,7 @@ impl ShareExchange<'_> {
                 self.group.write(partition);
             }
         }
+
         budget.is_answered
     }
 

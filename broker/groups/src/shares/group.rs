@@ -279,12 +279,14 @@ impl Group {
                     None => {}
                 }
             }
+
             if queued.is_empty() {
                 self.has_writes.notified().await;
             }
             if entries.is_empty() {
                 continue;
             }
+
             let answer = self.states.call(&self.id, &Request::Write(entries)).await;
             for (partition, version) in written {
                 match &answer {
@@ -297,6 +299,7 @@ impl Group {
                     }
                 }
             }
+
             if let Err(code) = answer {
                 self.pause_after(code).await;
             }

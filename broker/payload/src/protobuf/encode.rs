@@ -57,6 +57,7 @@ impl Encoder<'_> {
                     quote(&mismatch.to_string())
                 )));
             }
+
             if let Some(bytes) = json_forms::encode(name, json, depth)? {
                 return Ok(bytes);
             }
@@ -67,6 +68,7 @@ impl Encoder<'_> {
                 return self.any(json, depth);
             }
         }
+
         let members = scalar::object(json)?.iter();
         self.members(
             message,

@@ -230,6 +230,7 @@ impl Authenticator {
             if let Some(name) = name {
                 claim(&mut caller, name);
             }
+
             let is_token = self.is_token(name, password);
             let (method, login) = match name {
                 _ if is_token => ("token", self.check_token(&mut caller, name, password).await),
@@ -247,6 +248,7 @@ impl Authenticator {
                     ("password", login)
                 }
             };
+
             self.finish(&caller, method, login, began).await
         })
     }

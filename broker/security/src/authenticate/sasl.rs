@@ -105,10 +105,12 @@ impl SaslExchange {
                 }
                 (SaslState::Ended, _) => Err(Failure::Malformed),
             };
+
             let failure = match step {
                 Ok(step) => return Ok(step),
                 Err(failure) => failure,
             };
+
             let method = self.mechanism.name();
             let error = self
                 .authenticator

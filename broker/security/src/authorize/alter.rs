@@ -69,6 +69,7 @@ impl Authorizer {
         Box::pin(async move {
             let permit = self.0.core.rights(caller).cluster(op::Alter)?;
             acls.iter().try_for_each(acl::validate)?;
+
             // An ACL that this node still has may have been deleted through another.
             self.0.core.metadata.barrier().await?;
             let image = self.0.core.image();
@@ -77,6 +78,7 @@ impl Authorizer {
                     "%u and %c must fill a level until the cluster is at feature level 3",
                 ));
             }
+
             let stored = &image.security.acls;
             let new: BTreeSet<_> = acls
                 .into_iter()
@@ -90,6 +92,7 @@ impl Authorizer {
                     stored.len()
                 )));
             }
+
             self.commit(permit, caller, Change::Add, new).await?;
             Ok(count)
         })

@@ -55,6 +55,7 @@ impl Users {
             check_name(name).map_err(invalid)?;
             self.check_right(caller, name)?;
             let roles = validate::roles(roles)?;
+
             let (credentials, generated) = self.credentials_of(password).await?;
             let resource = describe(name, Some(&roles).filter(|roles| !roles.is_empty()));
             let record = Record {
@@ -62,6 +63,7 @@ impl Users {
                 credentials,
                 roles,
             };
+
             let exists =
                 AdminError::new(ErrorCode::DuplicateResource, format!("user {name} exists"));
             let decide = move |present: Option<Record>| match present {
@@ -188,12 +190,14 @@ impl Users {
             }
             check_name(name).map_err(unacceptable)?;
             self.check_right(caller, name)?;
+
             let edits = validate::scram_changes(changes)?;
             let operation = match edits.first() {
                 Some((_, Some(_))) => "set-scram-credential",
                 Some((_, None)) => "delete-scram-credential",
                 None => return Ok(()),
             };
+
             let decide = move |present| with_scram(present, &edits);
             self.change(
                 permit,

@@ -109,6 +109,7 @@ impl ImportedHash {
         if text.len() > TEXT_BYTES_MAX {
             return Err(HashError::TooLong);
         }
+
         let fields: Vec<&str> = text.split('$').collect();
         let (function, salt, hash) = match fields[..] {
             ["", "6", salt, hash] => (Function::Sha512, salt, decode("hash", hash, SHA512_BYTES)?),
@@ -132,6 +133,7 @@ impl ImportedHash {
             }
             _ => return Err(HashError::UnknownFormat),
         };
+
         Ok(Self {
             function,
             salt: decode("salt", salt, SALT_BYTES)?,

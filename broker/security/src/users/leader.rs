@@ -164,6 +164,7 @@ impl WriterTask {
                     .then(|| receiver.try_recv().ok())
                     .flatten();
             }
+
             let mut outcome = self.round(&requests).await.map(Vec::into_iter);
             for reply in replies {
                 let response = match &mut outcome {

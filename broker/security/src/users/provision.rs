@@ -160,6 +160,7 @@ impl Users {
         Box::pin(async move {
             let core = &self.0.core;
             let permit = core.rights(caller).cluster(op::Alter)?;
+
             let mut users = users
                 .into_iter()
                 .map(|user| user.validated(&core.config.security))
@@ -168,6 +169,7 @@ impl Users {
             if let Some(user) = users.iter().find(|user| !names.insert(&user.name)) {
                 return Err(invalid(format!("user {} is listed twice", user.name)));
             }
+
             self.refresh().await?;
             let this = self.clone();
             let caller = caller.clone();
@@ -175,6 +177,7 @@ impl Users {
                 let mut outcome = Provisioned::default();
                 this.store_planned(&permit, &caller, &users, &mut outcome)
                     .await?;
+
                 // A conflict may be with an earlier attempt that was still running, or with a login
                 // that has converted an imported hash. A second look tells those from real ones.
                 let conflicts = std::mem::take(&mut outcome.conflicts);
@@ -185,6 +188,7 @@ impl Users {
                 }
                 Ok(outcome)
             };
+
             core.to_the_end("provision users", storing).await
         })
     }

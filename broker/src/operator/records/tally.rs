@@ -96,6 +96,7 @@ impl Tally {
                     value.bytes = bytes - (group.start.len() - shown.len());
                     value
                 });
+
                 summaries.push(Summary {
                     name: name.clone(),
                     time_ms,

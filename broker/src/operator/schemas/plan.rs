@@ -47,6 +47,7 @@ impl Plan {
                 return Err(Error::Invalid(text.to_owned()));
             }
         };
+
         let mut plan = Self {
             schema,
             warnings: Vec::new(),

@@ -154,6 +154,7 @@ impl TunnelLink {
                 let mut channel = self.add(&mut state, id);
                 channel.origin = origin;
                 drop(state);
+
                 if has_room {
                     accept(caller, channel);
                 }

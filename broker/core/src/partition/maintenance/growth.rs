@@ -51,6 +51,7 @@ pub(super) async fn keep_growing(maintenance: Arc<Maintenance>) {
         if live_brokers(&image).next() != Some(node.node_id()) {
             continue;
         }
+
         let wanted = live_brokers(&image).count().min(REPLICAS_USUAL);
         let wanted = i16::try_from(wanted).unwrap_or(1);
         let fixed = node.config.kafka.default_replication_factor > 0;

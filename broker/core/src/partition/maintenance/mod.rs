@@ -148,6 +148,7 @@ async fn roll_by_age(maintenance: Arc<Maintenance>) {
             let Some(topic) = image.topic_by_id(partition.id().topic) else {
                 continue;
             };
+
             let config = maintenance.partitions.topic_config(topic);
             let time = node.env.timeline();
             // The log reports full segments too, but drops the report if the event channel is full.
@@ -158,6 +159,7 @@ async fn roll_by_age(maintenance: Arc<Maintenance>) {
                     || repack::is_roll_due(&image, &config, segment, age_ms);
                 segment.end.is_none() && segment.bytes > 0 && is_due
             });
+
             if let Some(segment) = due {
                 // A failed roll is logged, and retried at the next check.
                 let _ = maintenance
@@ -166,6 +168,7 @@ async fn roll_by_age(maintenance: Arc<Maintenance>) {
                     .await;
             }
         }
+
         let selector = node.log.selector();
         for (id, segment) in selector.crowding_segments(&node.log.partitions()) {
             if maintenance.partitions.leads(id) {

@@ -208,6 +208,7 @@ impl Tail {
                 bytes,
                 ..
             } = &mut *state;
+
             let mut reported = answer.ends;
             if let Some(known) = *ends {
                 let from = known.committed_end;
@@ -216,6 +217,7 @@ impl Tail {
                 reported.committed_end = answer.next.max(from);
                 let stable = reported.stable_end.min(reported.committed_end);
                 reported.stable_end = stable.max(known.stable_end);
+
                 let cached = CachedChunk {
                     offsets: from.max(reported.log_start)..answer.next,
                     batches: answer.batches,
@@ -227,9 +229,11 @@ impl Tail {
                     chunks.push_back(cached);
                 }
             }
+
             *ends = Some(reported);
             state.trim(TAIL_BYTES_MAX, 1);
         }
+
         for (_, notify) in &self.subscribers.lock().list {
             notify.notify_one();
         }
@@ -294,11 +298,13 @@ impl TailState {
     fn read(&self, read: &Read) -> Option<Chunk> {
         let mut found = Chunk::empty(read.from);
         found.from_cache = true;
+
         for cached in self.chunks.range(self.position(read.from)?..) {
             // The leader has skipped records that were missing locally, or has omitted records.
             if cached.offsets.start > found.next || cached.omitted.is_some() {
                 break;
             }
+
             let run = &cached.batches;
             let mut start = 0;
             let mut end = 0;
@@ -315,6 +321,7 @@ impl TailState {
                 }
                 end += bytes;
             }
+
             found
                 .batches
                 .extend((start < end).then(|| run.slice(start..end)));
@@ -322,6 +329,7 @@ impl TailState {
                 return Some(found);
             }
         }
+
         // Offsets without records are left to a remote read.
         (found.bytes > 0).then_some(found)
     }

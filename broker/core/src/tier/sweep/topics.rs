@@ -84,12 +84,14 @@ async fn visit(
             let forget = Command::ForgetTieredTopic { id };
             tiering.node.metadata.propose(forget).await?;
         }
+
         progress.was_emptied = false;
         delete_all(tier, doomed).await?;
         tier.store()?.prune(&Key::topic_prefix(id)).await?;
         progress.was_emptied = !has_more;
         Ok::<_, DutyError>(())
     };
+
     match visited.await {
         Ok(()) if progress.was_emptied => Duration::from_millis(config.sweep_interval_ms),
         Ok(()) => Duration::ZERO,

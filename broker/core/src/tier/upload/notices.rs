@@ -73,6 +73,7 @@ pub(super) async fn forward(tiering: Arc<Tiering>, tier: Arc<Tier>) {
     let outbox = &tier.uploads.outbox;
     loop {
         outbox.wake.notified().await;
+
         let image = node.image();
         let notices = std::mem::take(&mut *outbox.notices.lock());
         let mut by_leader = BTreeMap::<BrokerId, Vec<_>>::new();
@@ -84,6 +85,7 @@ pub(super) async fn forward(tiering: Arc<Tiering>, tier: Arc<Tier>) {
                 by_leader.entry(leader).or_default().push((id, notice));
             }
         }
+
         deliver(&tier, by_leader.remove(&node.node_id()).unwrap_or_default());
         if let Some(peers) = &node.peers
             && image.feature_level >= FeatureLevel::V2
@@ -94,6 +96,7 @@ pub(super) async fn forward(tiering: Arc<Tiering>, tier: Arc<Tier>) {
             let calls: Vec<_> = calls.collect();
             join_all(calls).await;
         }
+
         node.env
             .sleep_until_tick(PAUSE.min(round(&node.config)))
             .await;

@@ -49,6 +49,7 @@ impl ConfigAdmin {
                 "The Kafka version by which tools choose their features.",
             ),
         ];
+
         entries.extend(IN_HOURS.into_iter().filter_map(|(name, in_ms)| {
             let ms = self.node.config.value_of(in_ms)?.parse::<i64>().ok()?;
             let source = if self.node.config.configured_value_of(in_ms).is_some() {

@@ -65,6 +65,7 @@ impl ConfigAdmin {
                 logger_entries(dynamic.unwrap_or(&self.node.config.log_level))
             }
         };
+
         if let Some(keys) = keys {
             entries.retain(|entry| keys.contains(&entry.name));
         }

@@ -245,6 +245,7 @@ impl ConsumerGroup {
     ) -> Result<ConsumerHeartbeatAnswer, GroupError> {
         let id = &*request.member_id;
         let member = self.state.identify(id, request.instance_id.as_deref())?;
+
         if request.epoch == LEAVE_EPOCH {
             self.remove(id);
             self.refresh(context, true);
@@ -261,6 +262,7 @@ impl ConsumerGroup {
             self.set_current(id, current);
             self.end_rebalance(id);
         }
+
         Ok(ConsumerHeartbeatAnswer {
             member_id: request.member_id.clone(),
             epoch: request.epoch,

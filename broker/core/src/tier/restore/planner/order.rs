@@ -112,6 +112,7 @@ fn crossing<'s>(
             let found = offsets.and_then(|offsets| offsets.get(at));
             found.copied().unwrap_or(Offset::ZERO)
         };
+
         let is_below = awaited
             .iter()
             .enumerate()
@@ -119,12 +120,14 @@ fn crossing<'s>(
         if is_below && (is_own || (!is_addition && shares(source, route, topic.name))) {
             return Some(route);
         }
+
         if is_addition || is_own {
             for (at, (highest, end)) in awaited.iter_mut().zip(&topic.ends).enumerate() {
                 *highest = offset(at).min(*end).max(*highest);
             }
         }
     }
+
     None
 }
 
