@@ -169,7 +169,11 @@ impl Authorization {
             return true;
         };
         internal_topics::access(name) != Access::Secret
-            || (self.node.image().topic(name)).is_none_or(|topic| !topic.internal)
+            || self
+                .node
+                .image()
+                .topic(name)
+                .is_none_or(|topic| !topic.internal)
             || matches!(operation, Operation::Describe | Operation::DescribeConfigs)
     }
 }

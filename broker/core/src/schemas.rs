@@ -123,8 +123,9 @@ impl CompiledSchema {
 
     fn compiled(&self) -> Result<&[CompiledVersion], String> {
         let versions = self.versions.get_or_init(|| {
-            let stored = self.settings.versions.iter();
-            stored
+            self.settings
+                .versions
+                .iter()
                 .map(|version| compile(&self.settings, version))
                 .collect()
         });
@@ -136,8 +137,9 @@ impl CompiledSchema {
     /// # Errors
     /// A version does not compile.
     pub fn versions(&self) -> Result<Versions, String> {
-        let versions = self.compiled()?.iter();
-        Ok(versions
+        Ok(self
+            .compiled()?
+            .iter()
             .map(|version| (version.id, version.schema.clone()))
             .collect())
     }
@@ -157,8 +159,12 @@ impl CompiledSchema {
         let mut former = Vec::new();
         let compiled = self.compiled().unwrap_or_default();
         for (stored, version) in self.settings.versions.iter().zip(compiled) {
-            let ids = stored.former_ids.iter();
-            former.extend(ids.map(|id| (*id, version.schema.clone())));
+            former.extend(
+                stored
+                    .former_ids
+                    .iter()
+                    .map(|id| (*id, version.schema.clone())),
+            );
         }
         former
     }
@@ -205,8 +211,10 @@ impl CompiledSchema {
 
     /// Returns the index of the newest version for which an empty payload is a message.
     pub fn version_of_empty_message(&self) -> Option<usize> {
-        let mut versions = self.compiled().ok()?.iter();
-        versions.position(|version| version.has_empty_message)
+        self.compiled()
+            .ok()?
+            .iter()
+            .position(|version| version.has_empty_message)
     }
 
     /// Returns the prefix of the version at `index` with its mark, if the topic is framed.

@@ -291,10 +291,12 @@ impl<'i> Handovers<'i> {
     /// The offset from which `partition` must not be delivered yet, if there is one.
     pub fn limit(&self, partition: PartitionId) -> Option<Offset> {
         let topic = self.image.topic_by_id(partition.topic)?;
-        let unsettled = self.unsettled.iter();
-        let gained = unsettled.filter(|change| change.gains(self.image, topic));
-        let starts = gained.map(|change| change.boundary.offset(partition));
-        starts.chain(self.pending_limit(topic, partition)).min()
+        self.unsettled
+            .iter()
+            .filter(|change| change.gains(self.image, topic))
+            .map(|change| change.boundary.offset(partition))
+            .chain(self.pending_limit(topic, partition))
+            .min()
     }
 
     fn pending_limit(&self, topic: &Topic, partition: PartitionId) -> Option<Offset> {

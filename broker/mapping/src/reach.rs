@@ -21,8 +21,11 @@ pub fn shares_first_level(route: &MqttRoute, filter: &str) -> bool {
 
 /// Whether a route or a closure stores, or has stored, messages in `topic` that `filter` may match.
 pub fn is_routed_to(image: &Image, filter: &str, topic: &Topic) -> bool {
-    let mut routes = image.mqtt_routes.reaching(&topic.name).iter();
-    routes.any(|route| shares_first_level(route, filter))
+    image
+        .mqtt_routes
+        .reaching(&topic.name)
+        .iter()
+        .any(|route| shares_first_level(route, filter))
 }
 
 /// Returns the offset at which a subscription starts in a partition that it could not match when it

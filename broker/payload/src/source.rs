@@ -43,8 +43,9 @@ impl Format {
 
     /// Finds a format by its name, in upper or lower case.
     pub fn from_name(name: &str) -> Option<Self> {
-        let mut formats = [Self::Protobuf, Self::Avro, Self::Json].into_iter();
-        formats.find(|format| format.name().eq_ignore_ascii_case(name))
+        [Self::Protobuf, Self::Avro, Self::Json]
+            .into_iter()
+            .find(|format| format.name().eq_ignore_ascii_case(name))
     }
 
     /// Finds a format by the extension of a file's name.

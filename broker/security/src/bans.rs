@@ -81,8 +81,11 @@ impl Bans {
     pub fn list(&self) -> Vec<Ban> {
         let image = self.core.image();
         let now_ms = self.core.env.wall_ms();
-        let bans = image.security.bans.iter();
-        bans.filter(|(_, until_ms)| is_in_force(**until_ms, now_ms))
+        image
+            .security
+            .bans
+            .iter()
+            .filter(|(_, until_ms)| is_in_force(**until_ms, now_ms))
             .map(|(target, until_ms)| Ban {
                 target: target.clone(),
                 until_ms: *until_ms,

@@ -213,8 +213,10 @@ impl Table {
 
     /// Whether this table decodes the data of a birth with the `former` table just as that one does.
     pub(crate) fn keeps_aliases_of(&self, former: &Self) -> bool {
-        let mut declared = former.by_name.iter();
-        declared.all(|(name, declaration)| self.by_name.get(name) == Some(declaration))
+        former
+            .by_name
+            .iter()
+            .all(|(name, declaration)| self.by_name.get(name) == Some(declaration))
     }
 
     /// Returns the type of each metric, and of each plain member of a template as `NAME/MEMBER`.

@@ -108,8 +108,10 @@ fn tag_of(entry: &Entry) -> u128 {
 
 /// Whether compaction may have removed records of a segment. Repacking removes none.
 fn is_cleaned(segment: &SegmentRecord) -> bool {
-    let compaction = segment.compaction.as_ref();
-    compaction.is_some_and(|compaction| compaction.clean_end > segment.base)
+    segment
+        .compaction
+        .as_ref()
+        .is_some_and(|compaction| compaction.clean_end > segment.base)
 }
 
 fn tag_at(record: Option<&PartitionRecord>, offset: Offset) -> u128 {

@@ -181,8 +181,10 @@ fn check_time(core: &Core, deadline: Duration) -> Result<(), BackupError> {
 
 fn is_compacted_above(image: &Image, id: PartitionId, offset: Offset) -> bool {
     image.partition(id).is_some_and(|record| {
-        let mut segments = record.segments.iter();
-        segments.any(|segment| segment.compaction.is_some() && segment.end > Some(offset))
+        record
+            .segments
+            .iter()
+            .any(|segment| segment.compaction.is_some() && segment.end > Some(offset))
     })
 }
 

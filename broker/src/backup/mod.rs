@@ -196,9 +196,11 @@ impl Catalog {
 
     /// Returns the partitions of the named topics, or of all topics if `names` is empty.
     fn partitions(&self, names: &BTreeSet<String>) -> Vec<PartitionId> {
-        let topics = self.topics.iter();
-        let named = topics.filter(|topic| names.is_empty() || names.contains(&topic.name));
-        named.flat_map(CatalogTopic::partitions).collect()
+        self.topics
+            .iter()
+            .filter(|topic| names.is_empty() || names.contains(&topic.name))
+            .flat_map(CatalogTopic::partitions)
+            .collect()
     }
 }
 

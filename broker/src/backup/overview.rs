@@ -163,8 +163,10 @@ impl Broker {
             return (BackupState::Failed, reason);
         }
 
-        let mut backups = listing.backups.iter();
-        let newest = backups.find(|backup| backup.topics.is_empty());
+        let newest = listing
+            .backups
+            .iter()
+            .find(|backup| backup.topics.is_empty());
         let is_older_than = |intervals: u64| {
             interval_ms.is_some_and(|interval_ms| {
                 newest.is_none_or(|backup| {

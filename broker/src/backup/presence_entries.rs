@@ -32,10 +32,10 @@ impl PresenceEntries {
 
     /// Returns how many of the added messages come from the presence topic of `catalog`.
     pub fn count(&self, catalog: &Catalog) -> usize {
-        let mut topics = catalog.topics.iter();
-        let presence = topics
-            .find(|topic| topic.origin == TopicOrigin::Internal && topic.name == PRESENCE_TOPIC);
-        presence
+        catalog
+            .topics
+            .iter()
+            .find(|topic| topic.origin == TopicOrigin::Internal && topic.name == PRESENCE_TOPIC)
             .and_then(|topic| self.0.get(&topic.id).copied())
             .unwrap_or(0)
     }

@@ -229,10 +229,11 @@ impl Newest {
     pub fn into_chunks(mut self, store: Store, partition: i32) -> Vec<Chunk> {
         let mut records: Vec<(Blob, Blob)> = Vec::new();
         if store == Store::Sessions {
-            let all = self.values.iter();
-            let kept = mqtt::persistent(all.map(|(key, value)| (&key.0[..], &value.0[..])))
-                .into_iter()
-                .map(Blob);
+            let entries = self
+                .values
+                .iter()
+                .map(|(key, value)| (&key.0[..], &value.0[..]));
+            let kept = mqtt::persistent(entries).into_iter().map(Blob);
             records.extend(kept.filter_map(|key| self.values.remove_entry(&key)));
         } else {
             records.extend(self.values);

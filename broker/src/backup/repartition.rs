@@ -121,8 +121,10 @@ impl Broker {
         catalog: &Catalog,
         partitions: &mut Partitions,
     ) -> Option<Partitions> {
-        let mut topics = catalog.topics.iter();
-        let moved = topics.find(|topic| self.restored_partitions(topic) != topic.ends.len())?;
+        let moved = catalog
+            .topics
+            .iter()
+            .find(|topic| self.restored_partitions(topic) != topic.ends.len())?;
         let ids = moved.partitions();
         Some(ids.filter_map(|id| partitions.remove_entry(&id)).collect())
     }

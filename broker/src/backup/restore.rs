@@ -523,8 +523,9 @@ fn with_commit_time(mut value: Vec<u8>, now_ms: i64) -> Option<Bytes> {
 /// Returns the commands that restore the topics' schemas. A topic that `mainstem tier restore` has
 /// created keeps a schema that was set since.
 fn schema_commands(catalog: &Catalog, image: &Image) -> Vec<Command> {
-    let topics = catalog.topics.iter();
-    topics
+    catalog
+        .topics
+        .iter()
         .filter(|topic| topic.schema.is_some() && !image.schemas.contains_key(&topic.id))
         .map(|topic| {
             Command::AlterSchema(AlterSchema {

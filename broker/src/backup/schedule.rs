@@ -41,10 +41,12 @@ struct Schedule {
 
 /// Returns the broker that takes the scheduled backups.
 pub(crate) fn scheduler(image: &Image) -> Option<BrokerId> {
-    let brokers = image.brokers.values();
-    let available = brokers.filter(|broker| broker.roles.broker && broker.is_available());
-    let first = available.min_by_key(|broker| (broker.sideline.is_some(), broker.id));
-    first.map(|broker| broker.id)
+    image
+        .brokers
+        .values()
+        .filter(|broker| broker.roles.broker && broker.is_available())
+        .min_by_key(|broker| (broker.sideline.is_some(), broker.id))
+        .map(|broker| broker.id)
 }
 
 /// Registers the gauges of backups, and starts the task that takes scheduled backups if a schedule

@@ -79,8 +79,11 @@ fn check_size(catalog: &Catalog, copied: &[Copied]) -> Result<(), BackupError> {
     for partition in copied {
         *packs.entry(partition.id.topic).or_default() += partition.packs;
     }
-    let mut topics = catalog.topics.iter();
-    match topics.find(|topic| packs.get(&topic.id) > Some(&TOPIC_PACKS_MAX)) {
+    let oversized = catalog
+        .topics
+        .iter()
+        .find(|topic| packs.get(&topic.id) > Some(&TOPIC_PACKS_MAX));
+    match oversized {
         Some(topic) => Err(BackupError::TooManyPacks(topic.name.clone())),
         None => Ok(()),
     }

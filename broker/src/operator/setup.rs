@@ -274,8 +274,10 @@ impl Operator {
     pub async fn sync_nodes(&self, caller: &Caller) -> Result<(), Error> {
         self.check_super_user(caller)?;
         let image = self.core().newest_image().await?;
-        let nodes = image.brokers.values();
-        let live = nodes.filter(|node| node.roles.serves_clients() && !node.fenced && !node.lost);
+        let live = image
+            .brokers
+            .values()
+            .filter(|node| node.roles.serves_clients() && !node.fenced && !node.lost);
         let requests = Vec::from_iter(live.map(|node| (node.id, Request::CatchUp)));
         let has_others = requests.iter().any(|(id, _)| *id != self.core().node_id());
         if has_others && image.feature_level < FeatureLevel::V6 {

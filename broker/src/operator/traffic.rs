@@ -137,8 +137,10 @@ impl Operator {
         let mut mqtt = Traffic::default();
         for family in families {
             for metric in family.get_metric() {
-                let mut labels = metric.get_label().iter();
-                let is_mqtt = labels.any(|label| is_mqtt_label(label.value()));
+                let is_mqtt = metric
+                    .get_label()
+                    .iter()
+                    .any(|label| is_mqtt_label(label.value()));
                 let traffic = if is_mqtt { &mut mqtt } else { &mut kafka };
                 if let Some(field) = field_of(family.name(), traffic) {
                     let value = metric.get_counter().get_value() + metric.get_gauge().get_value();

@@ -146,8 +146,10 @@ impl Operator {
 
     fn note_nodes_up(&self) {
         let image = self.core().image();
-        let nodes = image.brokers.values();
-        let up = nodes.filter(|node| node.roles.serves_clients() && !node.fenced);
+        let up = image
+            .brokers
+            .values()
+            .filter(|node| node.roles.serves_clients() && !node.fenced);
         let now_ms = self.core().env.wall_ms();
         self.0.history.note_up(up.map(|node| node.id.0), now_ms);
     }

@@ -122,8 +122,9 @@ impl LocalNode {
     /// Describes the cluster for the clients of `listener`.
     pub(crate) fn cluster(&self, listener: &str) -> ClusterInfo {
         let image = self.image();
-        let endpoints = image.brokers.keys();
-        let brokers: Vec<BrokerEndpoint> = endpoints
+        let brokers: Vec<BrokerEndpoint> = image
+            .brokers
+            .keys()
             .filter_map(|id| endpoint_of(&image, listener, *id))
             .collect();
         let is_alive = |id: &BrokerId| {

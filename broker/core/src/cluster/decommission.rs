@@ -217,8 +217,9 @@ impl ClusterAdmin {
             };
 
             let holdings = image.holdings(node);
-            let others = image.brokers.values();
-            let others: Vec<&Broker> = others
+            let others: Vec<&Broker> = image
+                .brokers
+                .values()
                 .filter(|other| other.stays() && other.id != node)
                 .collect();
             let short = image
@@ -321,10 +322,10 @@ impl ClusterAdmin {
             return Some(configured.clone());
         }
         let image = self.node.image();
-        let others = image.brokers.values();
-        let others =
-            others.filter(|broker| broker.is_available() && broker.id != self.node.node_id());
-        let addresses: Vec<&String> = others
+        let addresses: Vec<&String> = image
+            .brokers
+            .values()
+            .filter(|broker| broker.is_available() && broker.id != self.node.node_id())
             .filter(|broker| broker.sideline.is_none())
             .filter_map(|broker| broker.attributes.mqtt.get(listener))
             .collect();

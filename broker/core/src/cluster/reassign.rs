@@ -75,8 +75,11 @@ impl ClusterAdmin {
             else {
                 return Err(ErrorCode::UnknownServerError.into());
             };
-            let results = results.into_iter();
-            outcomes.extend(results.map(|result| result.map_err(|error| rejection(&error))));
+            outcomes.extend(
+                results
+                    .into_iter()
+                    .map(|result| result.map_err(|error| rejection(&error))),
+            );
         }
         Ok(outcomes)
     }

@@ -111,8 +111,8 @@ async fn answer(admin: &ClusterAdmin, body: &[u8]) -> Option<Bytes> {
 async fn reply(admin: Weak<ClusterAdmin>, call: Incoming) -> Reply {
     let admin = admin
         .upgrade()
-        .filter(|admin| !admin.node.stop.is_cancelled());
-    let admin = admin.ok_or_else(stopping)?;
+        .filter(|admin| !admin.node.stop.is_cancelled())
+        .ok_or_else(stopping)?;
     answer(&admin, &call.body).await.ok_or_else(malformed)
 }
 

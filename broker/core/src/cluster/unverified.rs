@@ -28,8 +28,11 @@ fn awaited_by(image: &Image, segment: &SegmentRecord) -> Vec<BrokerId> {
 /// Returns the line for [`crate::Core::degraded`], or `None` if no partition waits.
 pub(crate) fn describe_wait(image: &Image) -> Option<String> {
     // A cluster whose brokers are all online is spared the visit of every partition.
-    let mut brokers = image.brokers.values();
-    if !brokers.any(|broker| broker.fenced && !broker.removed) {
+    let is_any_offline = image
+        .brokers
+        .values()
+        .any(|broker| broker.fenced && !broker.removed);
+    if !is_any_offline {
         return None;
     }
 

@@ -129,8 +129,10 @@ impl InternalTopic {
         let id = self.partition_id(index);
         let image = self.core.image();
         let is_whole = image.partition(id).is_some_and(|record| {
-            let mut segments = record.segments.iter();
-            segments.all(|segment| segment.replicas == [self.core.node_id()])
+            record
+                .segments
+                .iter()
+                .all(|segment| segment.replicas == [self.core.node_id()])
         });
         let is_decided = matches!(self.core.led(id), Ok(_) | Err(NotLed::Failed(_)));
         is_whole && is_decided && self.is_only_here(index)

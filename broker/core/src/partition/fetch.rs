@@ -403,8 +403,10 @@ impl FetchPartition {
 
     /// Moves a read that begins in a gap that was deleted with its segment to the end of that gap.
     fn past_deleted_gap(&self, read: Read) -> Read {
-        let mut gaps = self.record.restore_gaps.iter();
-        let deleted = gaps
+        let deleted = self
+            .record
+            .restore_gaps
+            .iter()
             .find(|gap| gap.contains(&read.from))
             .filter(|gap| (read.from.next()..=gap.end).contains(&self.partition.log_start()));
         let from = deleted.map_or(read.from, |gap| gap.end);

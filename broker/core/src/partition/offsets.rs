@@ -49,9 +49,11 @@ pub struct FoundOffset {
 
 /// Returns `offset`, or the next segment's base if `offset` lies in the gap of an unclean recovery.
 fn past_gap(record: &PartitionRecord, offset: Offset) -> Offset {
-    let mut segments = record.segments.iter();
-    let segment = segments.find(|segment| segment.end.is_none_or(|end| offset < end));
-    segment.map_or(offset, |segment| segment.base.max(offset))
+    record
+        .segments
+        .iter()
+        .find(|segment| segment.end.is_none_or(|end| offset < end))
+        .map_or(offset, |segment| segment.base.max(offset))
 }
 
 /// Whether the open segment begins at `offset`, right after the gap of an unclean recovery or of a

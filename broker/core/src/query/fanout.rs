@@ -93,8 +93,9 @@ pub async fn ask_all<R: Responder>(responder: &Arc<R>, request: R::Request) -> A
     let core = responder.core();
     let image = core.image();
     let me = core.node_id();
-    let brokers = image.brokers.values();
-    let mut requests: Vec<_> = brokers
+    let mut requests: Vec<_> = image
+        .brokers
+        .values()
         .filter(|one| one.roles.serves_clients() && !one.lost)
         // A fenced gateway holds nothing: brokers have taken over its sessions.
         .filter(|one| !(one.roles.gateway && one.fenced) || one.id == me)
@@ -214,8 +215,10 @@ impl From<Failure> for Error {
 impl<T> Answers<T> {
     /// Converts the answers with `kind`, and drops each answer for which `kind` returns `None`.
     pub fn of<U>(self, kind: impl Fn(T) -> Option<U>) -> Answers<U> {
-        let all = self.answered.into_iter();
-        let kept = all.filter_map(|(node, answer)| Some((node, kind(answer)?)));
+        let kept = self
+            .answered
+            .into_iter()
+            .filter_map(|(node, answer)| Some((node, kind(answer)?)));
         Answers {
             answered: kept.collect(),
             unreachable: self.unreachable,

@@ -71,11 +71,18 @@ pub fn decode_cursor<T: DeserializeOwned>(cursor: &str) -> Result<T, Error> {
 
 /// Merges the scans of the nodes into one page.
 pub fn merge<T: Item>(answers: Answers<Scan<T>>, limit: usize) -> Page<T> {
-    let stops = answers.answered.iter();
-    let horizon = stops.filter_map(|(_, scan)| scan.stopped_at.clone()).min();
-    let scans = answers.answered.into_iter();
-    let items = scans.flat_map(|(_, scan)| scan.items);
-    let mut items: Vec<_> = items.map(|item| (item.key(), item)).collect();
+    let horizon = answers
+        .answered
+        .iter()
+        .filter_map(|(_, scan)| scan.stopped_at.clone())
+        .min();
+
+    let mut items: Vec<_> = answers
+        .answered
+        .into_iter()
+        .flat_map(|(_, scan)| scan.items)
+        .map(|item| (item.key(), item))
+        .collect();
     items.retain(|(key, _)| horizon.as_ref().is_none_or(|horizon| key <= horizon));
     items.sort_by(|one, other| (&one.0, one.1.is_stale()).cmp(&(&other.0, other.1.is_stale())));
     items.dedup_by(|later, earlier| later.0 == earlier.0);

@@ -141,8 +141,8 @@ impl Reader {
         let first = chunk
             .batches
             .first()
-            .and_then(|run| BatchHeader::parse(run).ok());
-        let first = first.map_or(chunk.next, |header| header.base_offset);
+            .and_then(|run| BatchHeader::parse(run).ok())
+            .map_or(chunk.next, |header| header.base_offset);
         if first.max(from) >= end {
             return Ok(Chunk::empty(end.max(from)));
         }

@@ -81,7 +81,9 @@ impl Reader {
                     return Ok(chunk);
                 }
                 let is_near = end.0 - read.from.0 <= NEAR_RECORDS
-                    && (self.tail_bytes(read.from, end)).is_some_and(|bytes| bytes <= NEAR_BYTES);
+                    && self
+                        .tail_bytes(read.from, end)
+                        .is_some_and(|bytes| bytes <= NEAR_BYTES);
                 if !is_near
                     && let Some(chunk) = Box::pin(self.ask_holder(filters, read, isolation)).await
                 {

@@ -156,10 +156,12 @@ impl TailServer {
                 held
             }
             (Ok(answer), None) => {
-                let indexer = || routing.node.log.selector().indexer(id);
-                match request.is_filtered.then(indexer).flatten() {
-                    Some(indexer) => Selection::new(indexer, &self.filter, from, &answer),
-                    None => return self.send(id, TailAnswer::whole(answer)).await,
+                if request.is_filtered
+                    && let Some(indexer) = routing.node.log.selector().indexer(id)
+                {
+                    Selection::new(indexer, &self.filter, from, &answer)
+                } else {
+                    return self.send(id, TailAnswer::whole(answer)).await;
                 }
             }
             // The next request meets the error again.

@@ -328,8 +328,8 @@ fn read_burst(reader: &mut Reader<'_>) -> Option<EncodedRecords> {
         .count()
         .filter(|count| (1..=BURST_BYTES_MAX).contains(count))?;
     let mut measured = Reader::new(reader.rest());
-    let bytes = (0..count).map(|_| measured.bytes().map(<[u8]>::len));
-    let bytes = bytes
+    let bytes = (0..count)
+        .map(|_| measured.bytes().map(<[u8]>::len))
         .sum::<Option<usize>>()
         .filter(|bytes| *bytes <= BURST_BYTES_MAX)?;
     let mut records = EncodedRecords::default();

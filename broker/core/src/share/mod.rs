@@ -273,8 +273,9 @@ impl Ledger {
 
     /// Marks all kept records as done, and returns the number of those records.
     pub fn skip_kept(&mut self) -> usize {
-        let all = self.partitions.values_mut();
-        let count: usize = all
+        let count: usize = self
+            .partitions
+            .values_mut()
             .map(|partition| std::mem::take(&mut partition.kept).len())
             .sum();
         self.in_flight -= count;
@@ -345,11 +346,12 @@ impl Ledger {
     /// is not done.
     pub fn progress(&self) -> Vec<Progress> {
         let of = |(id, partition): (&PartitionId, &SharePartition)| {
-            let all = partition
+            let mut pending: Vec<_> = partition
                 .runs()
-                .flat_map(|run| (run.start.0..run.end.0).map(Offset));
-            let all = all.chain(partition.kept.iter().copied());
-            let mut pending: Vec<_> = all.filter(|at| *at < partition.next).collect();
+                .flat_map(|run| (run.start.0..run.end.0).map(Offset))
+                .chain(partition.kept.iter().copied())
+                .filter(|at| *at < partition.next)
+                .collect();
             pending.sort_unstable();
             Progress {
                 partition: *id,

@@ -21,8 +21,9 @@ impl<T: Clone + PartialEq> Runs<T> {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (Range<Offset>, &T)> {
-        let all = self.0.iter();
-        all.map(|(start, (end, value))| (*start..*end, value))
+        self.0
+            .iter()
+            .map(|(start, (end, value))| (*start..*end, value))
     }
 
     pub(super) fn start(&self) -> Option<Offset> {

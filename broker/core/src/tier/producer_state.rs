@@ -76,8 +76,8 @@ async fn read_index(
     };
     let index = store
         .get(&entry.pack.to_string(), entry.index_range())
-        .await;
-    let index = index.map_err(|error| ObjectError::of_request(entry.pack, error))?;
+        .await
+        .map_err(|error| ObjectError::of_request(entry.pack, error))?;
     entry
         .check_index(&index)
         .map_err(|flaw| flaw.of(entry.pack))?;

@@ -52,9 +52,11 @@ pub fn tier_status(image: &Image) -> Vec<TierStatus> {
 
 /// Returns the tiered topics, ordered by name.
 pub(crate) fn tiered_topics(image: &Image) -> impl Iterator<Item = &Arc<Topic>> {
-    let ids = image.topics.values();
-    let topics = ids.filter_map(|id| image.topic_by_id(*id));
-    topics.filter(|topic| topic.is_tiered())
+    image
+        .topics
+        .values()
+        .filter_map(|id| image.topic_by_id(*id))
+        .filter(|topic| topic.is_tiered())
 }
 
 fn tier_bytes(record: &PartitionRecord) -> u64 {

@@ -153,7 +153,9 @@ impl TopicAdmin {
         let count = i32::try_from(histories.len()).unwrap_or(i32::MAX);
 
         let has_level_5 = self.node.image().feature_level >= FeatureLevel::V5;
-        topic.layers.take_if(|_| !has_level_5);
+        if !has_level_5 {
+            topic.layers = None;
+        }
         if self.node.image().feature_level < FeatureLevel::V6
             && let Some(layers) = &mut topic.layers
         {

@@ -174,9 +174,10 @@ impl Groups {
     /// group's partitions. Reports at most 1000 groups. `remote_ends` has the end offsets of
     /// partitions on other nodes. A partition whose end is unknown does not count.
     pub fn lag(&self, remote_ends: &BTreeMap<PartitionId, Offset>) -> Vec<(String, i64)> {
-        let groups = self.lag_by_topic(remote_ends).into_iter();
-        let lags = groups.map(|(group, of)| (group, of.into_values().fold(0, i64::saturating_add)));
-        lags.collect()
+        self.lag_by_topic(remote_ends)
+            .into_iter()
+            .map(|(group, of)| (group, of.into_values().fold(0, i64::saturating_add)))
+            .collect()
     }
 
     /// Returns the same lag as [`Groups::lag`], for each topic of each group.
@@ -222,10 +223,12 @@ impl Groups {
     /// Returns the ids of the share groups whose lag is reported: at most 1000, groups with members
     /// first, then by name.
     pub fn share_group_ids(&self) -> Vec<String> {
-        let groups = self.live_ones_first().into_iter();
-        let shares = groups.filter(|group| group.data.lock().is_share());
-        let ids = shares.map(|group| group.name.to_string());
-        ids.take(LAG_GROUPS_MAX).collect()
+        self.live_ones_first()
+            .into_iter()
+            .filter(|group| group.data.lock().is_share())
+            .map(|group| group.name.to_string())
+            .take(LAG_GROUPS_MAX)
+            .collect()
     }
 
     /// Returns the metric label of each consumer group and share group whose lag is reported, by id.
@@ -277,8 +280,8 @@ impl Groups {
     /// Returns the first [`LAG_GROUPS_MAX`] groups that have commits, each with its offsets in the
     /// topics that exist.
     fn commits(&self) -> impl Iterator<Item = (Arc<Group>, Vec<(PartitionId, Offset)>)> {
-        let groups = self.live_ones_first().into_iter();
-        groups
+        self.live_ones_first()
+            .into_iter()
             .filter_map(|group| self.commits_of(&group).map(|commits| (group, commits)))
             .take(LAG_GROUPS_MAX)
     }

@@ -464,8 +464,9 @@ pub(super) fn existing(
 }
 
 pub(super) fn answer_all(request: &CommitRequest, error: ErrorCode) -> Vec<CommitTopicAnswer> {
-    let topics = request.topics.iter();
-    topics
+    request
+        .topics
+        .iter()
         .map(|topic| CommitTopicAnswer {
             name: topic.name.clone(),
             partitions: topic

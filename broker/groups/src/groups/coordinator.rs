@@ -235,8 +235,11 @@ impl Coordinator {
 
     /// Returns all groups, ordered by name. No lock is held afterwards.
     pub(super) fn all(&self) -> Vec<Arc<Group>> {
-        let groups = self.groups.iter();
-        let mut all: Vec<_> = groups.map(|entry| entry.value().clone()).collect();
+        let mut all: Vec<_> = self
+            .groups
+            .iter()
+            .map(|entry| entry.value().clone())
+            .collect();
         all.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         all
     }

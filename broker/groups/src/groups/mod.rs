@@ -131,8 +131,9 @@ impl Groups {
     }
 
     fn rights<'a>(&'a self, caller: &'a Caller) -> Rights<'a> {
-        let core = self.authority.as_ref();
-        core.map_or(UNCHECKED, |core| core.rights(caller))
+        self.authority
+            .as_ref()
+            .map_or(UNCHECKED, |core| core.rights(caller))
     }
 
     fn follow(&self) {

@@ -111,10 +111,14 @@ impl OffsetTable {
 
     /// Whether an open transaction may still change the partition's offset.
     pub(crate) fn is_pending(&self, topic: &str, partition: PartitionIndex) -> bool {
-        let mut writing = self.writing.values().flatten();
-        let mut pending = self.pending.values();
-        pending.any(|table| table.get(topic, partition).is_some())
-            || writing.any(|(name, partitions)| name == topic && partitions.contains(&partition))
+        self.pending
+            .values()
+            .any(|table| table.get(topic, partition).is_some())
+            || self
+                .writing
+                .values()
+                .flatten()
+                .any(|(name, partitions)| name == topic && partitions.contains(&partition))
     }
 
     /// Removes a partition's commit. Pending commits go too, because compaction removes all records

@@ -281,8 +281,8 @@ impl ShareExchange<'_> {
             let bytes = budget
                 .records_left
                 .min(locks_max)
-                .saturating_mul(record_bytes);
-            let bytes = bytes.saturating_add(batch_bytes << doublings);
+                .saturating_mul(record_bytes)
+                .saturating_add(batch_bytes << doublings);
             let Some(chunk) = self.read(source, reading.from, bytes, budget).await? else {
                 return Ok(());
             };

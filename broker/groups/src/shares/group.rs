@@ -230,7 +230,10 @@ impl Group {
 
     fn lose(&self, partition: &Arc<SharePartition>) {
         let mut state = self.state.lock();
-        if (state.partitions.get(&partition.id)).is_some_and(|known| Arc::ptr_eq(known, partition))
+        if state
+            .partitions
+            .get(&partition.id)
+            .is_some_and(|known| Arc::ptr_eq(known, partition))
         {
             state.partitions.remove(&partition.id);
         }

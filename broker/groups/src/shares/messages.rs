@@ -134,8 +134,9 @@ impl ShareOutcome {
 
     /// The number of acquired offsets.
     pub fn records(&self) -> usize {
-        let all = self.acquired.iter();
-        all.map(|run| mainstem_broker_core::share::count(&run.0))
+        self.acquired
+            .iter()
+            .map(|run| mainstem_broker_core::share::count(&run.0))
             .sum()
     }
 }

@@ -40,8 +40,10 @@ pub(crate) fn names(file: &SourceFile) -> Names {
     if parser.add(&document, "").is_err() {
         return Names::default();
     }
-    let uses = parser.uses.iter();
-    let used = uses.filter_map(|used| Some(full_name(used.namespace, used.name.as_str()?)));
+    let used = parser
+        .uses
+        .iter()
+        .filter_map(|used| Some(full_name(used.namespace, used.name.as_str()?)));
     Names {
         used: used.collect(),
         defined: parser.definitions.into_keys().collect(),

@@ -21,8 +21,11 @@ impl Rule {
             Self::Required(names) => names_bytes(names),
             Self::Pattern(pattern) => pattern.memory_bytes,
             Self::Properties(properties) => {
-                let patterns = properties.patterns.iter();
-                let patterns_bytes: usize = patterns.map(|(pattern, _)| pattern.memory_bytes).sum();
+                let patterns_bytes: usize = properties
+                    .patterns
+                    .iter()
+                    .map(|(pattern, _)| pattern.memory_bytes)
+                    .sum();
                 OBJECT_BYTES + names_bytes(properties.named.keys()) + patterns_bytes
             }
             Self::Dependent(name, rule) => size_of::<Self>() + name.len() + rule.heap_bytes(),

@@ -69,12 +69,10 @@ impl Encoder<'_> {
             }
         }
 
-        let members = scalar::object(json)?.iter();
-        self.members(
-            message,
-            members.map(|(key, value)| (key.as_str(), value)),
-            depth,
-        )
+        let members = scalar::object(json)?
+            .iter()
+            .map(|(key, value)| (key.as_str(), value));
+        self.members(message, members, depth)
     }
 
     /// Encodes an `Any` whose JSON names the packed message in `@type`.

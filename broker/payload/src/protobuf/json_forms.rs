@@ -106,9 +106,11 @@ pub(super) fn natural(message: &Message, mut object: Map<String, Value>) -> Valu
         return object.into();
     }
     object.remove("null_value");
-    let mut fields = message.fields.iter();
-    let content = fields.find_map(|field| object.remove(&field.name));
-    content.unwrap_or(Value::Null)
+    message
+        .fields
+        .iter()
+        .find_map(|field| object.remove(&field.name))
+        .unwrap_or(Value::Null)
 }
 
 /// Encodes Google's message `name` from a text or from free JSON. Returns `None` if the message

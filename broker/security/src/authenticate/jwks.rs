@@ -193,8 +193,10 @@ fn bytes(key: &Value, member: &'static str) -> Result<Vec<u8>, KeyError> {
 
 /// Decodes an integer member, without the leading zeros that some issuers write.
 fn integer(key: &Value, member: &'static str) -> Result<Vec<u8>, KeyError> {
-    let bytes = bytes(key, member)?.into_iter();
-    Ok(bytes.skip_while(|byte| *byte == 0).collect())
+    Ok(bytes(key, member)?
+        .into_iter()
+        .skip_while(|byte| *byte == 0)
+        .collect())
 }
 
 /// Decodes a coordinate of `size` bytes, and restores the leading zeros that some issuers omit.

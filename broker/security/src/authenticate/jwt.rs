@@ -148,8 +148,10 @@ impl<'a> Jwt<'a> {
         }
 
         let expiry_ms = self.time_ms("exp")?.ok_or(Failure::NoExpiry)?;
-        let mut ends = [expiry_ms, expiry_ms.saturating_add(skew_ms)].into_iter();
-        ends.find(|end| *end > now_ms).ok_or(Failure::Expired)
+        [expiry_ms, expiry_ms.saturating_add(skew_ms)]
+            .into_iter()
+            .find(|end| *end > now_ms)
+            .ok_or(Failure::Expired)
     }
 
     fn time_ms(&self, claim: &str) -> Result<Option<i64>, Failure> {

@@ -245,8 +245,9 @@ impl List {
 
     /// Whether a subscription's QoS can change what the list grants.
     pub(super) fn depends_on_qos(&self) -> bool {
-        let mut entries = self.0.iter();
-        entries.any(|entry| !matches!(entry.subscriptions, 0 | ANY_QOS))
+        self.0
+            .iter()
+            .any(|entry| !matches!(entry.subscriptions, 0 | ANY_QOS))
     }
 
     fn decide(&self, operation: Operation, kinds: u8, matches: impl Fn(&Entry) -> bool) -> Outcome {
@@ -315,8 +316,9 @@ impl List {
 
     /// Whether any rule denies this operation.
     pub(super) fn denies_some(&self, operation: Operation) -> bool {
-        let mut entries = self.0.iter();
-        entries.any(|entry| !entry.is_allow && entry.kinds(operation) != 0)
+        self.0
+            .iter()
+            .any(|entry| !entry.is_allow && entry.kinds(operation) != 0)
     }
 
     /// Returns the part of a subscription that the list grants at one of the QoS `levels`. A

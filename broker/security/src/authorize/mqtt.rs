@@ -293,8 +293,11 @@ impl MqttRights {
 
         // An alias under `$SYS` must not be a way around a Deny under `$presence`.
         let is_alias = levels.0 == SYS && stored_in == Some(PRESENCE_TOPIC);
-        let own_name = is_alias.then(|| presence::name_of_alias(topic)).flatten();
-        let of_own_name = own_name.map(|own| self.record(operation, &own, stored_in));
+        let of_own_name = if is_alias {
+            presence::name_of_alias(topic).map(|own| self.record(operation, &own, stored_in))
+        } else {
+            None
+        };
         if let Some(Verdict::Rule(rule)) = of_own_name
             && !rule.is_allow()
         {

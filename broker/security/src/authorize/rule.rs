@@ -117,8 +117,9 @@ impl Rules {
 
     /// The first rule with this permission that applies to the request.
     pub(super) fn find(&self, permission: Permission, request: Request) -> Option<&Rule> {
-        let mut rules = self.0.iter();
-        rules.find(|rule| rule.permission == permission && rule.applies_to(request))
+        self.0
+            .iter()
+            .find(|rule| rule.permission == permission && rule.applies_to(request))
     }
 }
 

@@ -79,8 +79,10 @@ impl RuleSet {
         };
         let of_roles = roles.iter().filter_map(|role| self.roles.get(role));
         let own = self.users.get(user).into_iter();
-        let all = own.chain(of_roles).chain(self.users.get(WILDCARD));
-        all.cloned().collect()
+        own.chain(of_roles)
+            .chain(self.users.get(WILDCARD))
+            .cloned()
+            .collect()
     }
 }
 

@@ -141,8 +141,10 @@ impl MqttRights {
         if !self.is_source_denied {
             return None;
         }
-        let mut topics = self.routing.metrics_topics.iter();
-        topics.find_map(|topic| self.denial_in_metrics_topic(topic, asked, stored_in))
+        self.routing
+            .metrics_topics
+            .iter()
+            .find_map(|topic| self.denial_in_metrics_topic(topic, asked, stored_in))
     }
 
     fn denial_in_metrics_topic(

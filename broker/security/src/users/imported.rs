@@ -205,8 +205,9 @@ impl ImportedHash {
 
     /// Whether nodes below feature level 3 can verify the well-formed hash `text`.
     pub(super) fn is_of_level_2(text: &str) -> bool {
-        let mut prefixes = ["$6$", "$7$", "$argon2id$"].into_iter();
-        prefixes.any(|prefix| text.starts_with(prefix))
+        ["$6$", "$7$", "$argon2id$"]
+            .into_iter()
+            .any(|prefix| text.starts_with(prefix))
     }
 
     /// Whether `password` matches. This is slow.

@@ -160,9 +160,11 @@ impl WriterTask {
                     requests.push(request);
                     replies.push(reply);
                 }
-                next = (bytes < BATCH_BYTES)
-                    .then(|| receiver.try_recv().ok())
-                    .flatten();
+                next = if bytes < BATCH_BYTES {
+                    receiver.try_recv().ok()
+                } else {
+                    None
+                };
             }
 
             let mut outcome = self.round(&requests).await.map(Vec::into_iter);

@@ -148,8 +148,12 @@ impl Users {
     /// At most `limit` users whose names sort after `after`, by name. Each call passes over all
     /// users, so ask for large pages.
     pub fn list(&self, after: Option<&str>, limit: usize) -> Vec<UserInfo> {
-        let page = self.0.local.table.page(after, limit).into_iter();
-        page.map(|(name, record)| UserInfo::of(name, record))
+        self.0
+            .local
+            .table
+            .page(after, limit)
+            .into_iter()
+            .map(|(name, record)| UserInfo::of(name, record))
             .collect()
     }
 

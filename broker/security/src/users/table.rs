@@ -153,8 +153,9 @@ impl Table {
                 }
             }
         }
-        let first = first.into_sorted_vec().into_iter();
         first
+            .into_sorted_vec()
+            .into_iter()
             .filter_map(|(name, value)| {
                 Some((String::from_utf8(name).ok()?, Record::decode(&value)?))
             })

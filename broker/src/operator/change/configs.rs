@@ -57,8 +57,11 @@ impl Edit {
     /// Rejects unsetting a key that cannot be set. Kafka allows that, but here it would hide a
     /// typo.
     fn check_unset(&self, can_be_set: impl Fn(&str) -> bool) -> Result<(), Error> {
-        let mut values = self.values.iter();
-        match values.find(|(name, value)| value.is_none() && !can_be_set(name)) {
+        let unknown = self
+            .values
+            .iter()
+            .find(|(name, value)| value.is_none() && !can_be_set(name));
+        match unknown {
             Some((name, _)) => Err(Error::Invalid(format!(
                 "cannot unset {name}: no config of this name can be set here"
             ))),
@@ -70,8 +73,11 @@ impl Edit {
 /// Returns the value and source that a config `entry` would inherit if it were unset in `layer` and
 /// in all layers of higher precedence.
 fn inherited(entry: &ConfigEntry, layer: ConfigSource) -> (Option<String>, ConfigSource) {
-    let mut below = entry.synonyms.iter();
-    match below.find(|(_, _, source)| (*source as i8) > (layer as i8)) {
+    let below = entry
+        .synonyms
+        .iter()
+        .find(|(_, _, source)| (*source as i8) > (layer as i8));
+    match below {
         Some((_, value, source)) => (value.clone(), *source),
         None => (None, ConfigSource::Default),
     }
@@ -99,8 +105,10 @@ fn value_once_unset(entry: &ConfigEntry, layer: ConfigSource) -> Option<String> 
     if let Some((choice, _)) = longer_choice(entry) {
         return Some(choice.to_owned());
     }
-    let mut synonyms = entry.synonyms.iter();
-    let (_, default, _) = synonyms.find(|(name, ..)| *name != entry.name)?;
+    let (_, default, _) = entry
+        .synonyms
+        .iter()
+        .find(|(name, ..)| *name != entry.name)?;
     default.clone()
 }
 

@@ -85,8 +85,10 @@ fn assignment(
 ) -> BTreeMap<String, Vec<i32>> {
     let numbers =
         |partitions: Vec<PartitionIndex>| partitions.iter().map(|index| index.0).collect();
-    let topics = topics.into_iter();
-    topics.map(|(name, all)| (name, numbers(all))).collect()
+    topics
+        .into_iter()
+        .map(|(name, all)| (name, numbers(all)))
+        .collect()
 }
 
 /// Counts the assigned partitions without a commit. A group without members has no assignment, so

@@ -89,7 +89,12 @@ impl Tally {
                     framing: group.framing,
                     birth: group.birth.as_deref(),
                 };
-                let found = is_whole.then(|| viewer.decoder.decode(stored)).flatten();
+                let found = if is_whole {
+                    viewer.decoder.decode(stored)
+                } else {
+                    None
+                };
+
                 let shown = viewer.shown_value(stored);
                 let value = group.bytes.map(|bytes| {
                     let mut value = excerpt(shown, KEPT_BYTES_MAX);

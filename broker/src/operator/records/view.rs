@@ -186,9 +186,11 @@ impl Viewer {
     /// Returns the fields that the read extracts.
     fn extracted(&self, record: &RecordView<'_>, is_mqtt: bool) -> Vec<Option<Excerpt>> {
         let paths = &self.probe.fields;
-        let found = (!paths.is_empty())
-            .then(|| self.fields(record, is_mqtt))
-            .flatten();
+        let found = if paths.is_empty() {
+            None
+        } else {
+            self.fields(record, is_mqtt)
+        };
         let excerpts = paths.iter().map(|path| {
             let text = payload::text(found.as_ref()?.get(path)?);
             Some(excerpt(text.as_bytes(), self.bytes_max))

@@ -12,8 +12,10 @@ fn invalid(text: &str) -> Error {
 }
 
 fn source_of_files(files: Vec<SchemaFile>, format: Option<Format>) -> Result<Source, Error> {
-    let files = files.into_iter();
-    let files = Vec::from_iter(files.map(|SchemaFile { name, text }| SourceFile { name, text }));
+    let files: Vec<_> = files
+        .into_iter()
+        .map(|SchemaFile { name, text }| SourceFile { name, text })
+        .collect();
     let format = format.or_else(|| files.first()?.format());
     let mut source = Source {
         format: format.ok_or_else(|| invalid("the file is not Protobuf, Avro or JSON Schema"))?,

@@ -103,8 +103,9 @@ impl Operator {
     /// Compiles one version at a time, and keeps none.
     async fn measure_schema(&self, schema: Arc<TopicSchema>) -> Result<usize, Error> {
         self.off_workers(move || {
-            let versions = schema.versions.iter();
-            versions
+            schema
+                .versions
+                .iter()
                 .filter_map(|version| Schema::compile(&source_of(schema.format, version)).ok())
                 .map(|compiled| compiled.memory_bytes())
                 .sum()

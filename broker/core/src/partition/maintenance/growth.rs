@@ -22,9 +22,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// are excluded, because the request may have asked for fewer replicas. `fixed` is true if the
 /// configuration sets the replication factor of automatically created topics.
 fn outgrown(image: &Image, wanted: i16, fixed: bool) -> Vec<Arc<Topic>> {
-    let ids = image.topics.values();
-    let topics = ids.filter_map(|id| image.topic_by_id(*id));
-    let small = topics.filter(|topic| {
+    let is_outgrown = |topic: &Topic| {
         let grows = match topic.origin {
             TopicOrigin::Internal => true,
             TopicOrigin::AutoCreated | TopicOrigin::Mqtt | TopicOrigin::DeadLetters => !fixed,
@@ -37,8 +35,15 @@ fn outgrown(image: &Image, wanted: i16, fixed: bool) -> Vec<Arc<Topic>> {
                 .any(|record| record.assignment.is_some())
         };
         grows && topic.replication_factor < wanted && !is_assigned()
-    });
-    small.cloned().collect()
+    };
+
+    image
+        .topics
+        .values()
+        .filter_map(|id| image.topic_by_id(*id))
+        .filter(|topic| is_outgrown(topic))
+        .cloned()
+        .collect()
 }
 
 /// Raises replication factors until the broker stops. The first live broker decides, using its own

@@ -144,8 +144,10 @@ impl Maintenance {
             return span.end;
         }
         let find = || {
-            let mut segments = partition.segments().into_iter();
-            segments.find(|segment| segment.base == span.base)
+            partition
+                .segments()
+                .into_iter()
+                .find(|segment| segment.base == span.base)
         };
         // A failed roll is logged, and retried at the next check.
         let id = partition.id();

@@ -80,9 +80,11 @@ impl Maintenance {
         // No consumer could read the records after an open transaction yet, so the trim waits for
         // the transaction's end. The exception is a full disk, on which no marker can end the
         // transaction.
-        let replicas = record.active()?.replicas.iter();
-        let faults = replicas.map(|broker| image.disk_fault(*broker));
-        let is_full = faults
+        let is_full = record
+            .active()?
+            .replicas
+            .iter()
+            .map(|broker| image.disk_fault(*broker))
             .chain([self.node.replication.disk_fault()])
             .any(|fault| fault == Some(DiskFault::Full));
         let ends = partition.ends();

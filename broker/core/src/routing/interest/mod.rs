@@ -101,8 +101,10 @@ impl Interest {
     /// Whether no filter can match a label of an omitted record.
     pub(super) fn excludes(&self, omitted: &Omitted) -> bool {
         let counts = self.0.read();
-        let mut shapes = counts.shapes.keys();
-        shapes.all(|shape| omitted.shapes.contains(shape))
+        counts
+            .shapes
+            .keys()
+            .all(|shape| omitted.shapes.contains(shape))
             && !omitted.keys.iter().any(|key| counts.keys.contains_key(key))
     }
 

@@ -36,8 +36,9 @@ fn outcome(topic: &Topic, restored: bool) -> TopicOutcome {
 }
 
 fn ends_of(topic: &StoredTopic) -> Vec<Offset> {
-    let partitions = topic.partitions.iter();
-    partitions
+    topic
+        .partitions
+        .iter()
         .map(|partition| partition.manifest.end())
         .collect()
 }
@@ -77,8 +78,11 @@ fn routes_of<'t>(topics: impl IntoIterator<Item = &'t StoredTopic>) -> Vec<MqttR
 
 /// Whether the topic of `route` is restored. A restore of all topics includes every route.
 fn is_restored(plan: &RestorePlan, route: &MqttRoute) -> bool {
-    let mut topics = plan.topics.iter();
-    !plan.is_partial || topics.any(|topic| topic.description.name == route.topic)
+    !plan.is_partial
+        || plan
+            .topics
+            .iter()
+            .any(|topic| topic.description.name == route.topic)
 }
 
 fn planner(routes: &[MqttRoute]) -> RoutePlanner<'_> {

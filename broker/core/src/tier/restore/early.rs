@@ -23,9 +23,12 @@ fn lacks_gap(topic: &Topic) -> bool {
 
 /// Returns the names of the topics that lack a restore's offset gap, or `None` if there are none.
 fn early_topics(image: &Image, counts: impl Fn(&Topic) -> bool) -> Option<Vec<String>> {
-    let topics = image.topics_by_id.values();
-    let early = topics.filter(|topic| lacks_gap(topic) && counts(topic));
-    let mut names: Vec<String> = early.map(|topic| topic.name.clone()).collect();
+    let mut names: Vec<String> = image
+        .topics_by_id
+        .values()
+        .filter(|topic| lacks_gap(topic) && counts(topic))
+        .map(|topic| topic.name.clone())
+        .collect();
     names.sort_unstable();
     (!names.is_empty()).then_some(names)
 }

@@ -24,8 +24,8 @@ impl Restore {
         let partitions: Vec<PartitionId> = partitions.collect();
         self.begin_step("waiting for leaders", partitions.len());
 
-        let others = peers::live_others(&self.core.tiering, &image).into_iter();
-        let asked: Vec<_> = others
+        let asked: Vec<_> = peers::live_others(&self.core.tiering, &image)
+            .into_iter()
             .map(|node| self.ask(node.id, image.version))
             .collect();
         join_all(asked).await;

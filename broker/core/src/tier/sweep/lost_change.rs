@@ -63,10 +63,16 @@ fn lost_detail(now: &Details, committed: Option<&Details>, next: &Details) -> Op
         return Some(format!("the first MQTT level {level:?}"));
     }
 
-    let former = committed.iter().flat_map(|committed| &committed.routes);
-    let former: BTreeSet<u64> = former.map(|route| route.added.version).collect();
-    let mut routes = next.routes.iter();
-    let route = routes.find(|route| is_route_lost(&now.routes, &former, route))?;
+    let former: BTreeSet<u64> = committed
+        .iter()
+        .flat_map(|committed| &committed.routes)
+        .map(|route| route.added.version)
+        .collect();
+    let route = next
+        .routes
+        .iter()
+        .find(|route| is_route_lost(&now.routes, &former, route))?;
+
     let verb = if route.is_active() { "add" } else { "remove" };
     let filter = route.pattern.filter();
     let topic = &route.topic;

@@ -188,7 +188,9 @@ impl Uploads {
             let name = "remote.log.manager.copy.max.bytes.per.second";
             crate::node::in_force(&metadata.image(), node, name, configured)
         };
-        let packs_max = (env.memory().bytes_max())
+        let packs_max = env
+            .memory()
+            .bytes_max()
             .div_ceil(BUDGET_BYTES_PER_PACK)
             .clamp(1, PACKS_IN_FLIGHT_MAX);
         Self {

@@ -90,10 +90,12 @@ pub(super) async fn forward(tiering: Arc<Tiering>, tier: Arc<Tier>) {
         if let Some(peers) = &node.peers
             && image.feature_level >= FeatureLevel::V2
         {
-            let calls = by_leader.iter().map(|(leader, notices)| {
-                peers.call_when_free(*leader, Service::TIER_UPLOAD, encode(notices), CALL_LIMIT)
-            });
-            let calls: Vec<_> = calls.collect();
+            let calls: Vec<_> = by_leader
+                .iter()
+                .map(|(leader, notices)| {
+                    peers.call_when_free(*leader, Service::TIER_UPLOAD, encode(notices), CALL_LIMIT)
+                })
+                .collect();
             join_all(calls).await;
         }
 

@@ -25,8 +25,10 @@ pub(in crate::tier) fn is_on_a_broker(record: &PartitionRecord, entry: &Entry) -
 /// the metadata does not allow that rewind.
 fn rewind_to(record: &PartitionRecord, offset: Offset) -> Option<ManifestChange> {
     let readable = offset.max(record.log_start);
-    let mut segments = record.segments.iter();
-    let first = segments.find(|segment| segment.end.is_none_or(|end| end > readable))?;
+    let first = record
+        .segments
+        .iter()
+        .find(|segment| segment.end.is_none_or(|end| end > readable))?;
     let base = Some(first.base).filter(|base| *base <= readable)?;
     let end = record.tier_end_after_rewind(base)?;
     Some(ManifestChange::Rewind { base, end })
@@ -71,10 +73,12 @@ impl UploadWorker {
                     loaded => Ok(loaded.map(|_| None)?),
                 };
             }
-            Kind::Page => {
-                let mut pages = catalog.manifest.pages().iter();
-                pages.find(|page| page.key == key).map(|page| page.base)
-            }
+            Kind::Page => catalog
+                .manifest
+                .pages()
+                .iter()
+                .find(|page| page.key == key)
+                .map(|page| page.base),
             Kind::Pack => {
                 let local = record.local_start()..record.tier_end();
                 let entries = match catalog.entries_in(local, store).await {

@@ -159,10 +159,10 @@ impl ConfigAdmin {
         check_name(name)?;
 
         let topic = TopicRef::Name(name).resolve(image);
-        let layers = topic
+        let mut layers = topic
             .as_ref()
-            .map(|topic| choices::layers_of(&self.partitions, image, topic));
-        let mut layers = layers.unwrap_or_default();
+            .map(|topic| choices::layers_of(&self.partitions, image, topic))
+            .unwrap_or_default();
         let defaults = self.partitions.topic_defaults();
         let Changes { mut set, delete } = Changes::of(ops, topic_key, |key| {
             let present = layers.merged().remove(key.name);
@@ -353,8 +353,8 @@ fn chosen_retentions<'a>(
     names: &'a [String],
     defaults: &'a TopicConfig,
 ) -> impl Iterator<Item = (&'a String, &'a String, String)> {
-    let names = names.iter();
     names
+        .iter()
         .filter(|name| ConfigLayers::RETENTIONS.contains(&name.as_str()))
         .filter_map(|name| Some((name, layers.chosen.get(name)?, defaults.value_of(name)?)))
 }

@@ -34,7 +34,9 @@ pub(crate) fn in_force(layers: &ConfigLayers, defaults: &TopicConfig) -> ConfigL
     let mut in_force = layers.clone();
     in_force.chosen.retain(|name, choice| {
         !layers.reset.contains(name)
-            || (defaults.value_of(name)).is_none_or(|default| keeps_more(choice, &default))
+            || defaults
+                .value_of(name)
+                .is_none_or(|default| keeps_more(choice, &default))
     });
     in_force
 }

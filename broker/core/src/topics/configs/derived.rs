@@ -20,8 +20,9 @@ const IN_HOURS: [(&str, &str); 3] = [
 
 /// Returns the corresponding key in milliseconds, if `name` is a key in hours.
 pub(super) fn in_milliseconds(name: &str) -> Option<&'static str> {
-    let mut keys = IN_HOURS.into_iter();
-    keys.find_map(|(hours, ms)| (hours == name).then_some(ms))
+    IN_HOURS
+        .into_iter()
+        .find_map(|(hours, ms)| (hours == name).then_some(ms))
 }
 
 impl ConfigAdmin {

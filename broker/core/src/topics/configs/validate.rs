@@ -13,8 +13,10 @@ use crate::{error_code::ErrorCode, topics::TopicError};
 
 /// Validates a topic's configs as a whole. The error's message names every fault.
 pub(crate) fn check_values(configs: &BTreeMap<String, String>) -> Result<(), TopicError> {
-    let mut all = configs.iter();
-    if let Some((name, _)) = all.find(|(_, value)| value.len() > CONFIG_VALUE_BYTES_MAX) {
+    if let Some((name, _)) = configs
+        .iter()
+        .find(|(_, value)| value.len() > CONFIG_VALUE_BYTES_MAX)
+    {
         let message = format!("the value of {name} exceeds {CONFIG_VALUE_BYTES_MAX} bytes");
         return Err(TopicError::new(ErrorCode::InvalidConfig, message));
     }
@@ -33,8 +35,10 @@ pub(crate) fn check_feature_level(
     image: &Image,
     configs: &BTreeMap<String, String>,
 ) -> Result<(), TopicError> {
-    let mut all = configs.iter();
-    match all.find(|(name, value)| feature_level(name, value.trim()) > image.feature_level) {
+    let unsupported = configs
+        .iter()
+        .find(|(name, value)| feature_level(name, value.trim()) > image.feature_level);
+    match unsupported {
         Some((name, value)) => Err(TopicError::new(
             ErrorCode::InvalidConfig,
             format!("{name} = '{value}' needs all nodes of the cluster to be upgraded"),

@@ -180,8 +180,8 @@ impl Balance {
 
     /// The load and index of the pool's subscriber with the fewest partitions.
     fn least_loaded(&self, pool: usize) -> Option<(usize, usize)> {
-        let subscriptions = self.pools[pool].iter();
-        subscriptions
+        self.pools[pool]
+            .iter()
             .filter_map(|subscription| self.by_load[*subscription].first().copied())
             .min()
     }
@@ -220,9 +220,11 @@ impl Balance {
         while let Some((_, Reverse(from))) = givers.pop() {
             let Holder { load, held, .. } = &self.members[from];
             let load = *load;
-            let pools = held.keys();
-            let best = pools.filter_map(|pool| Some((self.least_loaded(*pool)?, *pool)));
-            if let Some(((least, to), pool)) = best.min()
+            let best = held
+                .keys()
+                .filter_map(|pool| Some((self.least_loaded(*pool)?, *pool)))
+                .min();
+            if let Some(((least, to), pool)) = best
                 && least + 1 < load
                 && let Some(partition) = self.take(from, pool)
             {

@@ -117,9 +117,11 @@ impl ConsumerGroup {
 
     /// Whether every classic member has this protocol.
     pub(super) fn all_support(&self, protocol: &str) -> bool {
-        let members = self.state.members.values();
-        let mut classic = members.filter_map(|member| member.profile.classic.as_ref());
-        classic.all(|classic| classic.metadata(protocol).is_some())
+        self.state
+            .members
+            .values()
+            .filter_map(|member| member.profile.classic.as_ref())
+            .all(|classic| classic.metadata(protocol).is_some())
     }
 
     pub(crate) fn classic_sync(
@@ -195,8 +197,8 @@ impl ConsumerGroup {
         if results.iter().any(Result::is_ok) {
             self.refresh(context, true);
         }
-        let codes = results.into_iter();
-        codes
+        results
+            .into_iter()
             .map(|result| result.err().unwrap_or(ErrorCode::None))
             .collect()
     }

@@ -141,8 +141,9 @@ fn upgraded_member(
 /// Removes assigned partitions from every list of pending revocations. A partition that is assigned
 /// to one member has been revoked by the others, whatever their subscriptions report.
 fn drop_false_claims(state: &mut ConsumerGroupState) {
-    let members = state.members.values();
-    let assigned: BTreeSet<_> = members
+    let assigned: BTreeSet<_> = state
+        .members
+        .values()
         .flat_map(|member| member.target.iter().copied())
         .collect();
     for member in state.members.values_mut() {

@@ -184,8 +184,10 @@ impl ConsumerGroup {
 
     /// The partitions in the target assignment, possibly with duplicates.
     pub(crate) fn targets(&self) -> impl Iterator<Item = PartitionId> {
-        let members = self.state.members.values();
-        members.flat_map(|member| member.target.iter().copied())
+        self.state
+            .members
+            .values()
+            .flat_map(|member| member.target.iter().copied())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -218,8 +220,11 @@ impl ConsumerGroup {
 
     /// The topics that members name or match.
     pub(crate) fn subscribed_topics(&self) -> BTreeSet<String> {
-        let names = self.state.subscribed_topics().into_iter();
-        names.map(str::to_owned).collect()
+        self.state
+            .subscribed_topics()
+            .into_iter()
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Whether `member_id` is a member that uses the consumer protocol.
@@ -317,8 +322,8 @@ impl ConsumerGroup {
 
     /// The earliest deadline of a member.
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
-        let deadlines = self.deadlines.values();
-        deadlines
+        self.deadlines
+            .values()
             .flat_map(|deadlines| [Some(deadlines.session), deadlines.rebalance])
             .flatten()
             .min()

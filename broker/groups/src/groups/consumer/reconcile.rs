@@ -44,8 +44,11 @@ impl ConsumerGroup {
         let state = Arc::make_mut(&mut self.state);
         state.epoch = state.epoch.saturating_add(1);
         state.topics_hash = topics_hash;
-        let members = state.members.values();
-        let used: BTreeSet<&str> = members.map(|member| &*member.profile.regex).collect();
+        let used: BTreeSet<&str> = state
+            .members
+            .values()
+            .map(|member| &*member.profile.regex)
+            .collect();
         state.regexes.retain(|regex, _| used.contains(&**regex));
         self.regex_stamps.retain(|regex, _| used.contains(&**regex));
         self.out.rebalances += 1;
@@ -54,13 +57,21 @@ impl ConsumerGroup {
     /// Hashes the ids and partition counts of the subscribed topics. Returns 0 if no subscribed
     /// topic exists.
     fn topics_hash(&self, context: &Context) -> i64 {
-        let names = self.state.subscribed_topics().into_iter();
-        let hashes = names.filter_map(|name| {
-            let view = context.catalog.topic(name)?;
-            let bytes = view.id.0.into_bytes().into_iter();
-            let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME);
-            Some((bytes.chain(view.partitions.to_be_bytes())).fold(FNV_OFFSET, step))
-        });
+        let hashes = self
+            .state
+            .subscribed_topics()
+            .into_iter()
+            .filter_map(|name| {
+                let view = context.catalog.topic(name)?;
+                let bytes = view
+                    .id
+                    .0
+                    .into_bytes()
+                    .into_iter()
+                    .chain(view.partitions.to_be_bytes());
+                let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME);
+                Some(bytes.fold(FNV_OFFSET, step))
+            });
         let step = |all: u64, hash: u64| (all.rotate_left(29) ^ hash).wrapping_mul(FNV_PRIME);
         hashes.fold(0, step).cast_signed()
     }
@@ -227,7 +238,11 @@ impl ConsumerGroup {
     }
 
     pub(super) fn set_current(&mut self, id: &str, current: MemberAssignment) {
-        if (self.state.members.get(id)).is_some_and(|member| *member.current != current)
+        if self
+            .state
+            .members
+            .get(id)
+            .is_some_and(|member| *member.current != current)
             && let Some(member) = self.edit().members.get_mut(id)
         {
             member.current = Arc::new(current);

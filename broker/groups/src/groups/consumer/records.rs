@@ -300,8 +300,11 @@ fn decode_value(kind: i16, is_share: bool, value: &[u8]) -> Result<Value, Format
         PROFILE if is_share => Value::Profile(Arc::new(read_member(&mut reader)?)),
         PROFILE => Value::Profile(Arc::new(read_profile(&mut reader)?)),
         TARGET => {
-            let target = read_partitions(&mut reader, 0)?.into_iter();
-            Value::Target(Arc::new(sorted(target.map(|(id, _)| id).collect())))
+            let target = read_partitions(&mut reader, 0)?
+                .into_iter()
+                .map(|(id, _)| id)
+                .collect();
+            Value::Target(Arc::new(sorted(target)))
         }
         CURRENT => Value::Current(Arc::new(read_current(&mut reader, is_share)?)),
         _ => {

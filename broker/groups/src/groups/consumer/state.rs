@@ -97,8 +97,9 @@ impl ConsumerGroupState {
 
     /// The member that has this instance id.
     pub(super) fn static_member(&self, instance_id: &str) -> Option<(&Arc<str>, &Member)> {
-        let mut members = self.members.iter();
-        members.find(|(_, member)| member.profile.instance_id.as_deref() == Some(instance_id))
+        self.members
+            .iter()
+            .find(|(_, member)| member.profile.instance_id.as_deref() == Some(instance_id))
     }
 
     /// Returns the member `id`. If `instance_id` is given, the member must have that instance id.

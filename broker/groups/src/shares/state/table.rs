@@ -95,8 +95,11 @@ impl ShareStateTable {
                 }
             }
             Request::Read => {
-                let all = self.of_group(group).into_iter();
-                states.extend(all.map(|(id, entry)| (id, entry.snapshot.clone())));
+                let snapshots = self
+                    .of_group(group)
+                    .into_iter()
+                    .map(|(id, entry)| (id, entry.snapshot.clone()));
+                states.extend(snapshots);
             }
             Request::Mark(mark) => {
                 if self.marks.len() >= MARKS_MAX {
@@ -120,8 +123,9 @@ impl ShareStateTable {
             Request::Delete(_, mut topics) => {
                 topics.iter_mut().for_each(|topics| topics.sort_unstable());
                 let is_named = |id: &PartitionId| {
-                    let topics = topics.as_ref();
-                    topics.is_none_or(|topics| topics.binary_search(&id.topic).is_ok())
+                    topics
+                        .as_ref()
+                        .is_none_or(|topics| topics.binary_search(&id.topic).is_ok())
                 };
                 states.extend(self.of_group(group).into_keys().filter(is_named).map(named));
                 let keys = states.iter().map(|(id, _)| ((group.clone(), *id), None));

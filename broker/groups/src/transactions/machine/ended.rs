@@ -100,7 +100,10 @@ impl TransactionState {
         let is_open = writer == self.producer
             && !self.has_unknown_ends
             && self.partitions.contains(orphan.partition)
-            && (self.bases.get(&orphan.partition)).is_none_or(|base| *base <= orphan.first)
+            && self
+                .bases
+                .get(&orphan.partition)
+                .is_none_or(|base| *base <= orphan.first)
             && ended.is_none_or(|(span, _)| span.first < orphan.first);
         let fate = if is_open { Fate::Open } else { Fate::Forgotten };
         (orphan.producer.id == self.producer.id).then_some(fate)

@@ -201,8 +201,10 @@ impl Partitions {
 
     pub(crate) fn ids(&self) -> impl Iterator<Item = PartitionId> {
         self.0.iter().flat_map(|(&topic, partitions)| {
-            let indexes = partitions.indexes.iter();
-            indexes.map(move |&index| PartitionId { topic, index })
+            partitions
+                .indexes
+                .iter()
+                .map(move |&index| PartitionId { topic, index })
         })
     }
 

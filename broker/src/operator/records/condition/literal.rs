@@ -14,8 +14,9 @@ use super::{
 /// order, or if the condition is probably mistyped.
 pub(super) fn with_quotes(condition: &str) -> Option<String> {
     let (field, rest) = condition.split_at(condition.find(OPERATOR_CHARS)?);
-    let mut operators = ["==", "!=", "="].into_iter();
-    let operator = operators.find(|operator| rest.starts_with(operator))?;
+    let operator = ["==", "!=", "="]
+        .into_iter()
+        .find(|operator| rest.starts_with(operator))?;
     let operand = &rest[operator.len()..];
     let text = operand.trim();
     let is_mistyped = text.is_empty()

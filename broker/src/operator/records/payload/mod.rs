@@ -149,8 +149,11 @@ impl<'a> PayloadReader<'a> {
 
     /// Reads a big-endian number of up to eight bytes.
     fn unsigned(&mut self, length: u64) -> Option<u64> {
-        let bytes = self.take(length)?.iter();
-        Some(bytes.fold(0, |number, byte| (number << 8) | u64::from(*byte)))
+        let number = self
+            .take(length)?
+            .iter()
+            .fold(0, |number, byte| (number << 8) | u64::from(*byte));
+        Some(number)
     }
 
     /// Reads bytes that follow a length prefix of `width` bytes.

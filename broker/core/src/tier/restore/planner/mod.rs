@@ -131,9 +131,9 @@ impl RetentionLimits {
             ("retention.ms", self.ms, new.ms),
             ("retention.bytes", self.bytes, new.bytes),
         ];
-        let limits = limits.map(|(name, old, new)| LoweredLimit { name, old, new });
         limits
             .into_iter()
+            .map(|(name, old, new)| LoweredLimit { name, old, new })
             .filter(|limit| limit.new >= 0 && (limit.old < 0 || limit.new < limit.old))
     }
 }

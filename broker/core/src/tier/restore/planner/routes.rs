@@ -60,8 +60,10 @@ impl RoutePlanner<'_> {
         let table = &image.mqtt_routes;
         let route = &self.routes[at];
         let is_taken = || {
-            let mut known = table.of_same_kind(route).iter();
-            known.any(|other| other.is_active() && other.pattern.plain() == route.pattern.plain())
+            table
+                .of_same_kind(route)
+                .iter()
+                .any(|other| other.is_active() && other.pattern.plain() == route.pattern.plain())
         };
         match (step, self.existing(table, at)) {
             (RestoreStep::Removal, None) => RouteAction::Skip,
