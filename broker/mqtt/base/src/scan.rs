@@ -228,6 +228,7 @@ fn walk(
         scan.drops
             .record(Dropped::Unreadable, "", 1, &scan.kafka_topic)
     };
+
     for run in &chunk.batches {
         // A shared payload keeps the whole read in memory, not just one batch. A short run from the
         // disk may be the remainder of a long read, so payloads do not share such a run.
@@ -244,6 +245,7 @@ fn walk(
             {
                 continue;
             }
+
             let batch = (&header, &bytes);
             match scan_batch(
                 scan,
@@ -260,6 +262,7 @@ fn walk(
             }
         }
     }
+
     counts.skipped
 }
 

@@ -228,6 +228,7 @@ impl Retained {
                 Leader::At(_) | Leader::Unknown => {}
             }
         }
+
         let asked = by_leader.into_iter();
         for answer in join_all(asked.map(|(leader, led)| self.ask(leader, led, deferred))).await {
             all.unfinished.extend(answer.unfinished);

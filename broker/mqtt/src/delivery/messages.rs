@@ -35,6 +35,7 @@ impl Deliverer {
             let count = offsets.partition_point(|offset| *offset < end).max(1);
             vec![Err(why); count]
         };
+
         let reading = async {
             loop {
                 let reading = match self.reader(id).await {
@@ -44,6 +45,7 @@ impl Deliverer {
                     }
                     Err(reading) => reading,
                 };
+
                 match reading {
                     Reading::Chunk(chunk) if chunk.next > first => {
                         let mut found = lost_below(chunk.next, Lost::Retention);
@@ -62,6 +64,7 @@ impl Deliverer {
                 }
             }
         };
+
         self.core.env.timeout(KNOWN_AFTER, reading).await.ok()?
     }
 

@@ -29,6 +29,7 @@ pub(crate) fn start(admin: &Arc<SessionAdmin>) -> Result<(), prometheus::Error> 
         IntGaugeVec "mainstem_mqtt_session_backlog_records_max" ["state"],
         "The most records, matching or not, that one MQTT session of this node has yet to pass, \
          by state (online or offline).")?;
+
     // Each state has its own task, so that a large offline fleet does not delay the online figure.
     for state in ["offline", "online"] {
         let gauge = gauge.with_label_values(&[state]);
@@ -43,6 +44,7 @@ pub(crate) fn start(admin: &Arc<SessionAdmin>) -> Result<(), prometheus::Error> 
                 {
                     continue;
                 }
+
                 let mut scan = BacklogScan::new(&own);
                 if state == "online" {
                     gauge.set(Box::pin(scan.longest_online()).await);
@@ -52,10 +54,12 @@ pub(crate) fn start(admin: &Arc<SessionAdmin>) -> Result<(), prometheus::Error> 
                 }
             }
         };
+
         admin.core.spawn("mqtt backlog gauge", async move {
             stop.run_until_cancelled(refresh).await;
         });
     }
+
     Ok(())
 }
 

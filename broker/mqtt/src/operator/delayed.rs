@@ -86,6 +86,7 @@ impl MqttAdmin {
             let parts = &self.0;
             let range = paging.range()?;
             let mut after = range.after.as_deref().map(parse_id).transpose()?;
+
             let is_complete = parts.delayed.catch_up().await;
             let mut collector = Collector::new(range.limit);
             let sight = self.sight(caller);
@@ -100,11 +101,13 @@ impl MqttAdmin {
                         || is_listed.then(|| Delayed::of(id, envelope, &parts.core.env.timeline()));
                     collector.examine(&id.to_string(), item)
                 });
+
                 if !has_room || after.is_none() {
                     break;
                 }
                 tokio::task::yield_now().await;
             }
+
             let node = parts.core.node_id().0;
             let error = INCOMPLETE.to_owned();
             let answers = Answers {
@@ -140,6 +143,7 @@ impl MqttAdmin {
                     Error::Unavailable(INCOMPLETE.to_owned())
                 });
             };
+
             if let Some(rules) = &parts.rules
                 && !self.may_cancel(Some(&rules.compile(caller)), &name)
             {
@@ -147,11 +151,13 @@ impl MqttAdmin {
                 let text = format!("{} is not allowed to write this topic", caller.principal);
                 return Err(Error::Denied(text));
             }
+
             let mut done = Cancelled::default();
             self.cancel_all(vec![parsed], &mut done).await?;
             if done.cancelled == 0 {
                 return Err(Error::Conflict("the message is being published".to_owned()));
             }
+
             self.audit(caller, "cancel-delayed", "mqtt", &name);
             Ok(done)
         })

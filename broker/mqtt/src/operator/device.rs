@@ -53,6 +53,7 @@ impl MqttAdmin {
                 Answer::Device(device) => Some(*device),
                 _ => None,
             });
+
             let parts = found.answered.iter_mut();
             let ends = parts.filter_map(|(_, part)| part.last_disconnect.take());
             let last_disconnect = ends.max_by_key(|disconnect| disconnect.at_ms);
@@ -68,6 +69,7 @@ impl MqttAdmin {
             let (_, mut device) =
                 found.first("no session or recent connection has this client id")?;
             (device.last_disconnect, device.unreachable) = (last_disconnect, unreachable);
+
             if let Some(session) = &mut device.session {
                 self.sight(caller).hide_will(session);
             }
@@ -78,6 +80,7 @@ impl MqttAdmin {
                 oldest
                     .retain(|waiting| rights.may_read(&waiting.topic, Some(&waiting.kafka_topic)));
             }
+
             Ok(device)
         })
     }

@@ -171,6 +171,7 @@ impl MqttAdmin {
                     caller.principal
                 ))
             };
+
             // The answer must not reveal whether a hidden topic has a message. A message that a
             // removed route stored is judged by its own Kafka topic, as for a subscriber.
             let entry = match self.retained_entry(name).await {
@@ -183,6 +184,7 @@ impl MqttAdmin {
             {
                 return Err(denied());
             }
+
             Ok(RetainedRecord {
                 message: entry.message,
                 partition: entry.partition,

@@ -115,6 +115,7 @@ impl MqttAdmin {
                 let message = "neither a super user nor your own user can be retired";
                 return Err(AdminError::new(ErrorCode::InvalidRequest, message));
             }
+
             let users = security.users();
             was_stored(users.check_remove(caller, name))?;
             if !is_dry_run {
@@ -124,6 +125,7 @@ impl MqttAdmin {
                     .map_err(|error| explained("the ban failed, so nothing is cleared", &error))?;
                 self.audit(caller, "retire-user", "user", name);
             }
+
             let request = Request::Retire {
                 name: name.to_owned(),
                 is_dry_run,
@@ -132,6 +134,7 @@ impl MqttAdmin {
                 Answer::Retired(sessions) => Some(sessions),
                 _ => None,
             });
+
             let mut retired = UserRetired {
                 name: name.to_owned(),
                 was_stored: was_stored(users.check_remove(caller, name))?,
@@ -146,12 +149,14 @@ impl MqttAdmin {
                     error: error.to_string(),
                 });
             }
+
             // The removal lifts the Denies of the user's roles, so every node must have the ban.
             if !is_dry_run && retired.unreachable.is_empty() {
                 let failed = "the name is banned, but repeat this to remove its user";
                 let removed = was_stored(users.remove(caller, name).await);
                 retired.was_stored = removed.map_err(|error| explained(failed, &error))?;
             }
+
             Ok(retired)
         })
     }

@@ -40,12 +40,14 @@ impl MqttAdmin {
             parent
                 .filter(|parent| !parent.is_empty())
                 .map_or(Ok(()), check_topic)?;
+
             let parts = &self.0;
             let range = paging.range()?;
             let is_complete = self.load_retained(&format!("{prefix}#")).await;
             let mut page = Page::of(Vec::new(), None);
             let mut bytes = 0;
             page.unreachable = incomplete(parts, is_complete);
+
             let mut after = range.after;
             let sight = self.sight(caller);
             for seeks in 0.. {
@@ -56,6 +58,7 @@ impl MqttAdmin {
                 if topic.is_none() && stopped_at.is_none() {
                     break;
                 }
+
                 let is_full = page.items.len() >= range.limit || bytes >= PAGE_BYTES_MAX;
                 if is_full || seeks >= SEEKS_MIN.max(2 * range.limit) {
                     page.next = after.as_ref().map(encode_cursor);
@@ -65,6 +68,7 @@ impl MqttAdmin {
                     after = stopped_at.map(|topic| topic.to_string());
                     continue;
                 };
+
                 let (branch, next) = self
                     .branch(&sight, &topic, prefix.len(), after.as_deref())
                     .await?;
@@ -73,6 +77,7 @@ impl MqttAdmin {
                 after = Some(next);
                 tokio::task::consume_budget().await;
             }
+
             Ok(page)
         })
     }

@@ -49,11 +49,13 @@ impl MqttAdmin {
                     let message = format!("the user is not removed: {error}");
                     AdminError::new(ErrorCode::RequestTimedOut, message)
                 })?;
+
                 if !how.is_dry_run {
                     self.audit(caller, "keep-retained", "user", name);
                     users.remove(caller, name).await?;
                     topics.is_removed = true;
                 }
+
                 // The user's clients may have published until their connections were closed.
                 let mut found = Ok(topics.is_removed);
                 while matches!(found, Ok(true)) {
@@ -64,12 +66,14 @@ impl MqttAdmin {
                 // The removal comes first: a revocation must not wait for retained messages.
                 let id = users.id_of(name);
                 users.remove(caller, name).await?;
+
                 let counting =
                     async { self.visit_retained(name, id?, how, &mut topics).await.ok() };
                 let env = &self.0.core.env;
                 let counted = env.timeout(COUNT_WAIT, Box::pin(counting)).await;
                 counted.ok().flatten().is_some()
             };
+
             Ok(UserRemoved {
                 name: name.to_owned(),
                 retained_withheld: is_counted.then_some(topics.withheld.len()),

@@ -79,6 +79,7 @@ impl Announcer {
                     .await
                     .unwrap_or_default()
             };
+
             self.assign(&topics, &mut backlog);
             if !backlog.is_empty() {
                 if !topics.is_empty() {
@@ -88,6 +89,7 @@ impl Announcer {
                 // The first certificate can arrive before the metadata of its birth's Kafka topic.
                 self.retained.learn_kafka_topics().await;
             }
+
             for ((_, filter), unsent) in &mut backlog {
                 while let Some((offset, topic)) = unsent.topics.first()
                     && self.send(&unsent.session, filter, topic, *offset).await

@@ -180,6 +180,7 @@ impl Coordinator {
                             taking = Some((member, records.clone()));
                         }
                     }
+
                     let question = PendingTake {
                         asker: (peer.clone(), id),
                         client_id: client_id.clone(),
@@ -193,6 +194,7 @@ impl Coordinator {
                 Request::Close => peer.members.lock().remove(&id),
                 _ => peer.members.lock().get(&id).cloned(),
             };
+
             if let Some((group, member)) = known {
                 group.handle(self, member, request);
             }

@@ -154,6 +154,7 @@ impl Group {
                 state.members.is_empty(),
                 "a shared subscription with members must not be parked"
             );
+
             let offsets = state.follower.online_from();
             let offsets =
                 offsets.map(|(id, from)| (id, from.or_else(|| state.parking.online_from(id))));

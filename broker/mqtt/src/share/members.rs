@@ -195,6 +195,7 @@ impl Members {
                 }
                 continue;
             };
+
             match event {
                 Event::Taken(_) => {}
                 Event::Joined => member.confirm(id),

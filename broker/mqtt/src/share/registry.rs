@@ -240,6 +240,7 @@ impl StoredGroup {
             self.records.remove(&kind);
             return;
         };
+
         let value = (record.offset, Bytes::copy_from_slice(value));
         self.records.insert(kind, value);
         self.starts.take_if(|_| kind == GroupRecordKind::Checkpoint);
@@ -251,6 +252,7 @@ impl StoredGroup {
             self.starts.take_if(|_| self.subscribers.is_empty());
             return;
         };
+
         self.subscribers.insert(client.to_owned());
         if !self.records.contains_key(&GroupRecordKind::Checkpoint)
             && let Some(record) = SubscriptionRecord::decode(value)

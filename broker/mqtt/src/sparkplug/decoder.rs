@@ -246,6 +246,7 @@ impl DecoderTerm<'_> {
             {
                 return None;
             }
+
             let mut after = None;
             loop {
                 let page = parts
@@ -253,6 +254,7 @@ impl DecoderTerm<'_> {
                     .page(&filter, after.as_deref(), usize::MAX)
                     .await
                     .ok()?;
+
                 for birth in page
                     .entries
                     .iter()
@@ -273,12 +275,14 @@ impl DecoderTerm<'_> {
                     }
                     tokio::task::yield_now().await;
                 }
+
                 after = page.next;
                 if after.is_none() {
                     break;
                 }
             }
         }
+
         Some(())
     }
 

@@ -59,6 +59,7 @@ impl MqttAdmin {
         Box::pin(async move {
             let mut inquiry = Inquiry::new(self)?;
             let totals = inquiry.totals().await;
+
             let mut counts = Vec::new();
             let mut waves = Vec::new();
             for &state in troubles(&self.0.core) {
@@ -66,6 +67,7 @@ impl MqttAdmin {
                     self.count_state(&mut inquiry, caller, state).await?;
                 count.complete &=
                     inquiry.unreachable.is_empty() && !totals.incomplete.contains(&state);
+
                 if state == DeviceState::Lost {
                     waves.extend(wave(
                         WaveKind::Losses,
@@ -78,6 +80,7 @@ impl MqttAdmin {
                     counts.push(count);
                 }
             }
+
             let unreachable = inquiry.unreachable;
             for (kind, count) in [
                 (WaveKind::FailedLogins, totals.failed_logins),
@@ -85,6 +88,7 @@ impl MqttAdmin {
             ] {
                 waves.extend(wave(kind, count, totals.online, unreachable.is_empty()));
             }
+
             Ok(TroubleSummary {
                 counts,
                 waves,

@@ -431,6 +431,7 @@ impl DeliveryQueue {
             self.pinned() > 0 || self.bytes() == 0,
             "an empty queue has no bytes"
         );
+
         self.waiting_topics.take_if(|_| self.windowed.is_empty());
         for queue in [&mut self.passing, &mut self.windowed] {
             if queue.is_empty() && queue.capacity() > 64 {

@@ -109,6 +109,7 @@ impl Walker<'_> {
             let Some(pending) = inbox.retained() else {
                 unreachable!("the phase is pending");
             };
+
             let delivery = phase.delivery(entry);
             // The log brings no certificate, and a newer one is announced to the session.
             let verdict = if !entry.message.is_certificate {
@@ -123,6 +124,7 @@ impl Walker<'_> {
             } else {
                 Verdict::Skip
             };
+
             match verdict {
                 Verdict::Wait => return (passed, true),
                 Verdict::Skip => {}
@@ -133,6 +135,7 @@ impl Walker<'_> {
                 }
             }
         }
+
         (entries.len(), false)
     }
 

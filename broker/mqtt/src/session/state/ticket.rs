@@ -200,6 +200,7 @@ impl Future for Ticket {
                 }
             }
         };
+
         *self = Self::Done;
         Poll::Ready(result)
     }

@@ -204,10 +204,12 @@ impl Wills {
         if self.core.image().feature_level < FeatureLevel::V3 {
             return true;
         }
+
         let (epoch, due_wills) = {
             let state = entry.state.lock();
             (state.epoch(), state.due_wills().to_vec())
         };
+
         // Write one batch per will, because a will can be large.
         for due in due_wills {
             loop {
@@ -215,6 +217,7 @@ impl Wills {
                 let Err(error) = self.writer.write_durable(entry, epoch, build).await else {
                     break;
                 };
+
                 tracing::warn!(
                     client_id = %entry.client_id,
                     reason = "unavailable",
@@ -224,12 +227,14 @@ impl Wills {
                 if !matches!(error, PublishError::Transient(_)) {
                     break;
                 }
+
                 let pause = self.core.env.sleep(OVERDUE_WILL_PAUSE);
                 if self.core.stop.run_until_cancelled(pause).await.is_none() {
                     return false;
                 }
             }
         }
+
         true
     }
 

@@ -245,6 +245,7 @@ impl<'a> FormerBirths<'a> {
                 .iter_mut()
                 .map(|(topic, sought)| (topic.as_str(), sought)),
         );
+
         let mut searched = Offset::ZERO;
         loop {
             searched = searched.max(reader.log_start()?);
@@ -255,6 +256,7 @@ impl<'a> FormerBirths<'a> {
             let Some(from) = open.values().map(|sought| sought.history.end).min() else {
                 return Some(());
             };
+
             let last = open.values().map(|sought| sought.born).max()?;
             let filters = if open.len() <= NAMED_SENDERS_MAX {
                 LabelFilters::new(open.keys().copied())
@@ -262,6 +264,7 @@ impl<'a> FormerBirths<'a> {
                 LabelFilters::new(BIRTHS)
             };
             let mut offsets = Offset(from)..Offset(last).next();
+
             // Only one chunk is held at a time, so the budget applies to each read.
             reader.bytes_left = SEARCH_BYTES_MAX;
             let is_wanted = |topic: &str| open.contains_key(topic);

@@ -183,6 +183,7 @@ impl BirthSearch<'_> {
             else {
                 continue;
             };
+
             let born_ms = birth.clock_at(born, born);
             let mut record = NamedRecord {
                 stored,
@@ -194,6 +195,7 @@ impl BirthSearch<'_> {
                 is_older: false,
                 needs_step: false,
             };
+
             let core = &self.reader.parts.core;
             if record.topic.kind == Kind::Data {
                 record.sent_ms = stored
@@ -209,6 +211,7 @@ impl BirthSearch<'_> {
                     .decode(core, move |data| birth.is_newer_than(&data.payload))
                     .await?;
             }
+
             named.push(record);
         }
         Some(())

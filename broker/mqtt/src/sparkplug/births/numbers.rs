@@ -256,11 +256,13 @@ impl NumberCheck {
         let is_wanted = |name: &str| {
             Topic::parse(name).is_some_and(|topic| nodes.contains_key(&node_filter(&topic)))
         };
+
         for record in reader.read_next(offsets, &filters, is_wanted).await? {
             let topic = Topic::parse(&record.topic)?;
             let offset = record.receipt.offset;
             let found = births.last_before(&topic.birth(), offset);
             let birth = found.and_then(|found| Some((found.birth.clone()?, found.receipt)));
+
             let slot = nodes.get_mut(&node_filter(&topic))?;
             let mut numbers = std::mem::take(slot);
             let note = move |record: &SparkplugRecord| {
@@ -275,6 +277,7 @@ impl NumberCheck {
                 Some((numbers, sign, expanded_bytes(&record.payload)))
             };
             let (numbers, sign, bytes) = record.decode(&reader.parts.core, note).await??;
+
             match sign {
                 Some(Discontinuity::Restart) => births.end_at(topic.node_birth(), offset),
                 Some(Discontinuity::Repeat) => {
@@ -285,6 +288,7 @@ impl NumberCheck {
                 }
                 None => {}
             }
+
             if !numbers.is_presumed_live() {
                 self.unchecked.remove(&offset);
             }
@@ -292,6 +296,7 @@ impl NumberCheck {
                 let steps = self.clock_steps.entry(topic.node_birth()).or_default();
                 steps.insert(offset);
             }
+
             *slot = numbers;
             reader.spend(bytes)?;
         }
