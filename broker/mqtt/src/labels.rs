@@ -47,8 +47,11 @@ impl TopicLabels {
             return None;
         }
         let kafka_topic = topic.name.to_string();
-        let mut routes = image.mqtt_routes.all().iter();
-        let are_routes_settled = routes.all(|route| route.last_change().is_settled);
+        let are_routes_settled = image
+            .mqtt_routes
+            .all()
+            .iter()
+            .all(|route| route.last_change().is_settled);
         Some(OfTopic {
             kafka_topic,
             partition,

@@ -157,8 +157,10 @@ impl<T> LagHistory<T> {
 
     /// Returns the oldest sample of the period, unless that sample is too recent to show a trend.
     pub fn baseline(&self, now: Duration) -> Option<&T> {
-        let mut samples = self.0.iter();
-        let (taken, sample) = samples.find(|(taken, _)| now < *taken + TREND_PERIOD)?;
+        let (taken, sample) = self
+            .0
+            .iter()
+            .find(|(taken, _)| now < *taken + TREND_PERIOD)?;
         (now >= *taken + TREND_PERIOD_MIN).then_some(sample)
     }
 }

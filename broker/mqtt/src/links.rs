@@ -205,9 +205,9 @@ impl LinkView {
     /// Returns the offset at which the filters begin to match in a partition of `topic`, or `None`
     /// if no filter can match there.
     pub fn first_offset(&self, image: &Image, topic: &Topic, id: PartitionId) -> Option<Offset> {
-        let filters = self.filters.iter();
-        let relevant = filters.filter(|filter| self.router.is_relevant(image, filter, topic));
-        relevant
+        self.filters
+            .iter()
+            .filter(|filter| self.router.is_relevant(image, filter, topic))
             .map(|filter| first_offset(image, filter, topic, id))
             .min()
     }
@@ -388,8 +388,11 @@ impl LinkView {
             Some(rights) => rights,
             None => {
                 let rights = rules.compile(&self.caller).by_acls_alone();
-                let mut filters = self.filters.iter();
-                if let Some(filter) = filters.find(|filter| rights.narrow(filter).is_empty()) {
+                let denied = self
+                    .filters
+                    .iter()
+                    .find(|filter| rights.narrow(filter).is_empty());
+                if let Some(filter) = denied {
                     let user = &self.caller.principal;
                     return Err(format!("the local {user} is not allowed to read {filter}"));
                 }

@@ -64,8 +64,11 @@ impl EmqxTopics {
     /// Returns the topic that a publish to `name` is authorized against: TOPIC for a valid delayed
     /// publish, and otherwise `name`.
     pub fn target<'a>(&self, name: &'a str) -> &'a str {
-        let delay = self.is_on.then(|| Delay::parse(name)).flatten();
-        delay.map_or(name, |delay| delay.topic)
+        if !self.is_on {
+            return name;
+        }
+
+        Delay::parse(name).map_or(name, |delay| delay.topic)
     }
 
     /// Logs the hint about `mqtt.emqx.topics` for the first ordinary publish to `$delayed/...`.

@@ -158,8 +158,11 @@ impl PartitionFollower<'_> {
     /// Returns the leader epoch if this node must publish the partition's messages. Nothing is
     /// published during a restore.
     fn led(&self) -> Option<LeaderEpoch> {
-        let mut led = self.topic.led().into_iter();
-        let (_, epoch) = led.find(|(index, _)| *index == self.index)?;
+        let (_, epoch) = self
+            .topic
+            .led()
+            .into_iter()
+            .find(|(index, _)| *index == self.index)?;
         self.leads(epoch).then_some(epoch)
     }
 

@@ -159,7 +159,10 @@ impl Delayed {
 
     /// Returns the message `id`, or `None` if no such message is waiting.
     pub fn get(&self, id: Id) -> Option<Envelope> {
-        let mut each = self.slots.iter();
-        Envelope::decode(&each.find_map(|slot| slot.read(|table| table.value(id)))?)
+        let value = self
+            .slots
+            .iter()
+            .find_map(|slot| slot.read(|table| table.value(id)))?;
+        Envelope::decode(&value)
     }
 }

@@ -182,8 +182,8 @@ impl DelayedTable {
 
     /// Returns each lane with the due time of the lane's first message.
     pub(super) fn deadlines(&self) -> Vec<(Lane, i64)> {
-        let lanes = self.lanes.iter();
-        lanes
+        self.lanes
+            .iter()
             .filter_map(|(lane, ids)| Some((*lane, ids.first_key_value()?.0.0)))
             .collect()
     }

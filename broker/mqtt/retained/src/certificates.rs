@@ -109,7 +109,10 @@ impl Retained {
     /// must therefore get no entry. A scan after a crash finds such messages again.
     pub(super) fn precedes_certificate(&self, topic: &str, place: Place) -> bool {
         is_guarded_certificate(&self.core, topic)
-            && (self.index.read().get(topic))
+            && self
+                .index
+                .read()
+                .get(topic)
                 .is_some_and(|slot| slot.place.is_certificate && !place.is_after(&slot.place))
     }
 

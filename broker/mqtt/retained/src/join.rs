@@ -229,8 +229,10 @@ impl Retained {
             }
         }
 
-        let asked = by_leader.into_iter();
-        for answer in join_all(asked.map(|(leader, led)| self.ask(leader, led, deferred))).await {
+        let requests = by_leader
+            .into_iter()
+            .map(|(leader, led)| self.ask(leader, led, deferred));
+        for answer in join_all(requests).await {
             all.unfinished.extend(answer.unfinished);
             raise(&mut all.ends, &answer.ends);
         }

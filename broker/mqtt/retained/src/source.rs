@@ -171,8 +171,8 @@ impl Pending {
     ) -> Result<Arc<KeyWatch>, PublishError> {
         let watch = partition
             .watch_key(key_of(append).unwrap_or_default())
-            .await;
-        let watch = watch.map_err(|error| unavailable(&self.core, self.source.id, &error))?;
+            .await
+            .map_err(|error| unavailable(&self.core, self.source.id, &error))?;
         self.until_derived(partition).await?;
         Ok(watch)
     }

@@ -210,8 +210,8 @@ impl Routes {
         let id = route.added.version;
         for _ in 0..ATTEMPTS_MAX {
             let image = self.present_image().await?;
-            let mut all = image.mqtt_routes.all().iter();
-            let Some(route) = all.find(|route| route.added.version == id) else {
+            let routes = image.mqtt_routes.all();
+            let Some(route) = routes.iter().find(|route| route.added.version == id) else {
                 return Ok(image.version);
             };
             if let Some(removed) = &route.removed {

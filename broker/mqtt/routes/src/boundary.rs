@@ -87,15 +87,22 @@ fn losers<'i>(image: &'i Image, route: &MqttRoute) -> Vec<&'i Topic> {
 /// Returns the [`losers`] of the change that was committed at `version`, or nothing if the change
 /// is settled.
 fn losers_at(image: &Image, version: u64) -> Vec<TopicId> {
-    let mut open = image.mqtt_routes.unsettled().iter();
-    let route = open.find(|route| route.last_change().version == version);
+    let route = image
+        .mqtt_routes
+        .unsettled()
+        .iter()
+        .find(|route| route.last_change().version == version);
     let topics = route.map_or_else(Vec::new, |route| losers(image, route));
     topics.iter().map(|topic| topic.id).collect()
 }
 
 fn unsettled(image: &Image) -> Vec<u64> {
-    let routes = image.mqtt_routes.unsettled().iter();
-    routes.map(|route| route.last_change().version).collect()
+    image
+        .mqtt_routes
+        .unsettled()
+        .iter()
+        .map(|route| route.last_change().version)
+        .collect()
 }
 
 // === impl Router ===

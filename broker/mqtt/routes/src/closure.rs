@@ -22,8 +22,11 @@ use super::{Router, admin::draft};
 
 /// The closure of `level` that has not ended.
 fn closure<'i>(image: &'i Image, level: &str) -> Option<&'i Arc<MqttRoute>> {
-    let mut closures = image.mqtt_routes.closures().iter();
-    closures.find(|route| route.is_active() && split_first_level(route.pattern.plain()).0 == level)
+    image
+        .mqtt_routes
+        .closures()
+        .iter()
+        .find(|route| route.is_active() && split_first_level(route.pattern.plain()).0 == level)
 }
 
 // === impl Router ===

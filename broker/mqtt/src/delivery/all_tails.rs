@@ -55,8 +55,9 @@ impl AllTails {
             if copy.as_ref().is_some_and(has_none) {
                 return true;
             }
-            let sketch = self.sketches[place].as_ref();
-            *copy = sketch.and_then(|sketch| sketch.summary(&self.routes));
+            *copy = self.sketches[place]
+                .as_ref()
+                .and_then(|sketch| sketch.summary(&self.routes));
             copy.as_ref().is_some_and(has_none)
         }
     }

@@ -66,8 +66,11 @@ impl Dispatchers {
     /// Returns all running dispatchers, ordered by partition.
     pub(crate) fn all(&self) -> Vec<Arc<RunningDispatcher>> {
         let registry = self.0.lock();
-        let all = registry.partitions.values();
-        all.filter_map(Weak::upgrade).collect()
+        registry
+            .partitions
+            .values()
+            .filter_map(Weak::upgrade)
+            .collect()
     }
 
     /// Removes a partition's ended dispatcher from the node's registry. A newer dispatcher of the

@@ -303,9 +303,10 @@ impl Incidents {
     }
 
     pub(crate) fn rejection(&self, client_id: &str) -> Option<RejectedConnect> {
-        let tables = [&self.rejected_devices, &self.rejected_strangers].into_iter();
-        let found = tables.filter_map(|table| table.lock().get(client_id).cloned());
-        found.max_by_key(|rejection| rejection.at_ms)
+        [&self.rejected_devices, &self.rejected_strangers]
+            .into_iter()
+            .filter_map(|table| table.lock().get(client_id).cloned())
+            .max_by_key(|rejection| rejection.at_ms)
     }
 
     pub(crate) fn failure(&self, client_id: &str) -> Option<FailedPublish> {

@@ -32,9 +32,11 @@ impl EventWindow {
     }
 
     pub(crate) fn count(&self, now_ms: i64) -> usize {
-        let buckets = self.buckets.iter();
-        let recent = buckets.filter(|(began_ms, _)| is_within(RECENT_MS, *began_ms, now_ms));
-        recent.map(|(_, count)| count).sum()
+        self.buckets
+            .iter()
+            .filter(|(began_ms, _)| is_within(RECENT_MS, *began_ms, now_ms))
+            .map(|(_, count)| count)
+            .sum()
     }
 }
 

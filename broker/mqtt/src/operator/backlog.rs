@@ -70,9 +70,12 @@ struct BacklogCount<'a> {
 /// Returns the filters of a session's plain subscriptions of QoS 1 and 2.
 fn reliable_filters(entry: &SessionEntry) -> Vec<Arc<str>> {
     let state = entry.state.lock();
-    let subscriptions = state.subscriptions().values();
-    let reliable = subscriptions.filter(|one| one.is_plain() && one.options.qos != QoS::AtMostOnce);
-    reliable.map(|one| one.filter.clone()).collect()
+    state
+        .subscriptions()
+        .values()
+        .filter(|one| one.is_plain() && one.options.qos != QoS::AtMostOnce)
+        .map(|one| one.filter.clone())
+        .collect()
 }
 
 // === impl BacklogCounter ===

@@ -27,8 +27,11 @@ pub(super) async fn here(sessions: &SessionAdmin, client_id: &str) -> Option<Dev
         let now = sessions.core.env.now();
         device.window = view.entry.state.lock().inbox().window_at(now);
         let caller = view.entry.state.lock().caller().clone();
-        let rights = caller.login_rights.as_deref();
-        device.login_rights = rights.filter(|rights| rights.has_any()).map(Into::into);
+        device.login_rights = caller
+            .login_rights
+            .as_deref()
+            .filter(|rights| rights.has_any())
+            .map(Into::into);
         device.by_service = caller.is_of_service();
     }
     device.last_disconnect = sessions.last_disconnect(client_id);
@@ -54,9 +57,12 @@ impl MqttAdmin {
                 _ => None,
             });
 
-            let parts = found.answered.iter_mut();
-            let ends = parts.filter_map(|(_, part)| part.last_disconnect.take());
-            let last_disconnect = ends.max_by_key(|disconnect| disconnect.at_ms);
+            let last_disconnect = found
+                .answered
+                .iter_mut()
+                .filter_map(|(_, part)| part.last_disconnect.take())
+                .max_by_key(|disconnect| disconnect.at_ms);
+
             // While a session moves, two nodes have it. Prefer the node at which the session is
             // online.
             let rank = |part: &Device| {
@@ -76,8 +82,8 @@ impl MqttAdmin {
             self.measure_shared_of(caller, &mut device).await;
             if let (Some(rules), Some(backlog)) = (&self.0.rules, &mut device.backlog) {
                 let rights = rules.compile(caller);
-                let oldest = &mut backlog.oldest;
-                oldest
+                backlog
+                    .oldest
                     .retain(|waiting| rights.may_read(&waiting.topic, Some(&waiting.kafka_topic)));
             }
 

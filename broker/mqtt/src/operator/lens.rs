@@ -105,8 +105,9 @@ impl Lens {
 
     /// Whether the caller may read the MQTT topic `name` from `topic`.
     pub fn may_read(&self, name: &str, topic: &Topic) -> bool {
-        let rights = self.rights.as_ref();
-        rights.is_none_or(|rights| rights.may_read(name, Some(&topic.name)))
+        self.rights
+            .as_ref()
+            .is_none_or(|rights| rights.may_read(name, Some(&topic.name)))
     }
 
     /// Finds the births that name the aliases in a chunk of `topic`, as far as the caller may read them.

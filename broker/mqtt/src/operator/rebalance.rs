@@ -182,10 +182,13 @@ impl MqttAdmin {
 
     async fn renew_lease(&self, run: u32) -> Result<(), Error> {
         let image = self.0.core.image();
-        let available = image.brokers.values().filter(|node| node.is_available());
-        let keeper = available.map(|node| node.id).min();
-        let keeper =
-            keeper.ok_or_else(|| Error::Unavailable("no broker is available".to_owned()))?;
+        let keeper = image
+            .brokers
+            .values()
+            .filter(|node| node.is_available())
+            .map(|node| node.id)
+            .min()
+            .ok_or_else(|| Error::Unavailable("no broker is available".to_owned()))?;
         fanout::ask(&self.0, keeper, Request::RenewRebalance(run)).await?;
         Ok(())
     }

@@ -139,7 +139,9 @@ impl MqttAdmin {
         let entry = page.map_err(unreadable)?.entries.pop();
         Ok(entry.map(|entry| {
             let message = &entry.message;
-            let may_read = (parts.rules.as_ref())
+            let may_read = parts
+                .rules
+                .as_ref()
                 .is_none_or(|rules| rules.may_read_stored(caller, message, entry.partition.topic));
             RetainedValue {
                 retained: Retained::of(parts, &entry),

@@ -120,8 +120,10 @@ impl MqttAdmin {
             was_stored(users.check_remove(caller, name))?;
             if !is_dry_run {
                 let target = BanTarget::User(name.to_owned());
-                let banned = security.bans().add(caller, target, None).await;
-                banned
+                security
+                    .bans()
+                    .add(caller, target, None)
+                    .await
                     .map_err(|error| explained("the ban failed, so nothing is cleared", &error))?;
                 self.audit(caller, "retire-user", "user", name);
             }

@@ -104,11 +104,11 @@ impl Ledger {
         at_ms: i64,
     ) {
         let last = value.map(|value| {
-            let is_open = Presence::is_connected(value);
-            let open = is_open
-                .then(|| Presence::from_json(value))
-                .flatten()
-                .map(Box::new);
+            let open = if Presence::is_connected(value) {
+                Presence::from_json(value).map(Box::new)
+            } else {
+                None
+            };
             LastRecord { id, at_ms, open }
         });
         self.set(client, last);
@@ -175,9 +175,11 @@ impl Ledger {
 
     /// The clients that have been offline since `at_ms` or longer.
     pub(super) fn offline_since(&self, at_ms: i64) -> Vec<String> {
-        let all = self.clients.iter();
-        let old = all.filter(|(_, last)| last.open.is_none() && last.at_ms <= at_ms);
-        old.map(|(client, _)| client.clone()).collect()
+        self.clients
+            .iter()
+            .filter(|(_, last)| last.open.is_none() && last.at_ms <= at_ms)
+            .map(|(client, _)| client.clone())
+            .collect()
     }
 
     /// Returns the clients to evict if the offline clients take more than `bytes_max`. The clients

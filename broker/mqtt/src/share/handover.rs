@@ -155,9 +155,10 @@ impl Group {
                 "a shared subscription with members must not be parked"
             );
 
-            let offsets = state.follower.online_from();
-            let offsets =
-                offsets.map(|(id, from)| (id, from.or_else(|| state.parking.online_from(id))));
+            let offsets = state
+                .follower
+                .online_from()
+                .map(|(id, from)| (id, from.or_else(|| state.parking.online_from(id))));
             if state.is_following {
                 Some(Handover {
                     at_ms: coordinator.core.env.wall_ms(),

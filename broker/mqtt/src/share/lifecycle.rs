@@ -380,8 +380,8 @@ impl Lifecycle<'_> {
                     .starts
                     .find(&coordinator.core.image(), filter_of(&group.name)),
             )
-            .await;
-            let new = new.map_err(|_| ErrorCode::LeaderNotAvailable)?;
+            .await
+            .map_err(|_| ErrorCode::LeaderNotAvailable)?;
             let starts: Vec<_> = new
                 .offsets
                 .iter()

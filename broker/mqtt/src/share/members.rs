@@ -164,8 +164,11 @@ impl Members {
     /// admitted yet.
     pub(super) fn joining(&self) -> usize {
         let table = self.table.lock();
-        let members = table.active.values();
-        members.filter(|member| !*member.is_joined.borrow()).count()
+        table
+            .active
+            .values()
+            .filter(|member| !*member.is_joined.borrow())
+            .count()
     }
 
     /// Returns the membership of the session `entry` in a group, unless the session has left.

@@ -227,8 +227,14 @@ impl GroupRegistry {
     /// Below feature level 2, a subscription is stored before the group is.
     pub(super) fn starts(&self, name: &str) -> Option<Vec<Progress>> {
         let groups = self.groups.lock();
-        let starts = groups.get(name)?.starts.as_ref()?.iter();
-        Some(starts.map(|(id, at)| Progress::at(*id, *at)).collect())
+        let starts = groups
+            .get(name)?
+            .starts
+            .as_ref()?
+            .iter()
+            .map(|(id, at)| Progress::at(*id, *at))
+            .collect();
+        Some(starts)
     }
 }
 
@@ -243,13 +249,17 @@ impl StoredGroup {
 
         let value = (record.offset, Bytes::copy_from_slice(value));
         self.records.insert(kind, value);
-        self.starts.take_if(|_| kind == GroupRecordKind::Checkpoint);
+        if kind == GroupRecordKind::Checkpoint {
+            self.starts = None;
+        }
     }
 
     fn set_subscriber(&mut self, client: &str, value: Option<&[u8]>) {
         let Some(value) = value else {
             self.subscribers.remove(client);
-            self.starts.take_if(|_| self.subscribers.is_empty());
+            if self.subscribers.is_empty() {
+                self.starts = None;
+            }
             return;
         };
 

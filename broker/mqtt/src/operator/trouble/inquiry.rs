@@ -47,8 +47,12 @@ impl<'a> Inquiry<'a> {
                 fanout::ask_each(&self.admin.0, requests).await
             }
         };
-        let answered = answers.answered.iter();
-        self.answering = Some(answered.map(|(node, _)| BrokerId(*node)).collect());
+        let answering = answers
+            .answered
+            .iter()
+            .map(|(node, _)| BrokerId(*node))
+            .collect();
+        self.answering = Some(answering);
         self.unreachable.append(&mut answers.unreachable);
         answers.of(|answer| match answer {
             Answer::Trouble(answer) => Some(answer),

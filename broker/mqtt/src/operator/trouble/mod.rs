@@ -148,8 +148,10 @@ impl MqttAdmin {
         Box::pin(async move {
             let mut inquiry = Inquiry::new(self)?;
             let mut page = self.troubled_page(&mut inquiry, caller, of, paging).await?;
-            let mut incomplete = inquiry.totals().await.incomplete.into_iter();
-            let evicted = incomplete.any(|state| of.state.is_none_or(|wanted| wanted == state));
+            let incomplete = inquiry.totals().await.incomplete;
+            let evicted = incomplete
+                .into_iter()
+                .any(|state| of.state.is_none_or(|wanted| wanted == state));
             page.unreachable = inquiry.unreachable;
             Ok(TroubledPage { page, evicted })
         })

@@ -108,8 +108,10 @@ fn unstable(evidence: &Evidence, now_ms: i64) -> Option<DeviceVerdict> {
 /// A device that cannot take that data just closes its connection, so nothing else shows the cause.
 fn early_losses(evidence: &Evidence) -> Option<String> {
     let early_loss = |end: &ConnectionEnd| {
-        let mut losses = evidence.early_losses.iter();
-        losses.find(|loss| loss.at_ms == end.at_ms)
+        evidence
+            .early_losses
+            .iter()
+            .find(|loss| loss.at_ms == end.at_ms)
     };
     let in_a_row: Vec<_> = evidence.ends.iter().map_while(early_loss).collect();
     if in_a_row.len() < EARLY_LOSSES_MIN {

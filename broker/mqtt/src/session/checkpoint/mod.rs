@@ -214,9 +214,18 @@ impl Checkpoints {
         let may_refer = self.core.image().feature_level >= FeatureLevel::V4;
         // Hold the dispatchers for the whole round, so that no session meets a successor that
         // starts lower.
-        let dispatchers = may_refer.then(|| self.due_dispatchers()).flatten();
-        let passed = dispatchers.iter().flatten().map(|one| one.tail.partition());
-        let passed: Vec<_> = passed.map(|id| (id, self.highest[&id])).collect();
+        let dispatchers = if may_refer {
+            self.due_dispatchers()
+        } else {
+            None
+        };
+        let passed: Vec<_> = dispatchers
+            .iter()
+            .flatten()
+            .map(|one| one.tail.partition())
+            .map(|id| (id, self.highest[&id]))
+            .collect();
+
         let online = self.sessions.online.len();
         if dispatchers.is_some() || self.referrers.len() > online + online / 8 {
             self.forget_departed().await;
@@ -328,8 +337,12 @@ impl Checkpoints {
     /// Returns the numbers of the online sessions in ascending order, in which the referrers are
     /// quick to look up.
     fn online_numbers(&self) -> Vec<u64> {
-        let online = self.sessions.online.iter();
-        let mut numbers: Vec<_> = online.map(|entry| *entry.key()).collect();
+        let mut numbers: Vec<_> = self
+            .sessions
+            .online
+            .iter()
+            .map(|entry| *entry.key())
+            .collect();
         numbers.sort_unstable();
         numbers
     }
@@ -397,7 +410,11 @@ impl Checkpoints {
             let is_wide = may_amend && state.is_online() && followed() >= AMENDED_PARTITIONS_MIN;
             (state.epoch(), state.is_online(), is_wide)
         };
-        let former = is_wide.then(|| self.writer.amendable(&entry)).flatten();
+        let former = if is_wide {
+            self.writer.amendable(&entry)
+        } else {
+            None
+        };
 
         // A session without a connection may be in the middle of a clean start, which deletes the
         // session's records.

@@ -349,8 +349,12 @@ impl Connections {
             let mut records = Vec::from_iter(needed.then(|| encode::session(&client, state)));
             // A replay repeats QoS 0 after a crash. Messages that were lost with the last
             // connection must not come then, behind those that this connection has got.
-            let mut subscriptions = state.subscriptions().values();
-            if needed && subscriptions.any(|one| one.replay.is_some()) {
+            if needed
+                && state
+                    .subscriptions()
+                    .values()
+                    .any(|one| one.replay.is_some())
+            {
                 records.push(encode::outbound(&client, state));
             }
             records

@@ -152,8 +152,11 @@ impl Session {
         if state.epoch() != self.epoch {
             return Err(PublishError::Fenced);
         }
-        let rules = self.connections.rules.as_ref();
-        let rights = rules.map(|rules| state.rights(rules).rights().clone());
+        let rights = self
+            .connections
+            .rules
+            .as_ref()
+            .map(|rules| state.rights(rules).rights().clone());
         Ok((state.caller().clone(), rights))
     }
 

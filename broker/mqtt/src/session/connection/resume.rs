@@ -226,10 +226,10 @@ impl Connections {
                 let delivery = &self.delivery;
                 let id = flight.partition;
                 let offsets = [flight.offset];
-                let found = delivery
+                let mut found = delivery
                     .read_messages(client_id, id, &offsets, CATCH_UP_READ_BYTES)
-                    .await;
-                let mut found = found.ok_or(ConnectError::Unavailable)?;
+                    .await
+                    .ok_or(ConnectError::Unavailable)?;
                 let message = found.pop().and_then(Result::ok);
                 Ok(message.map(|message| as_subscribed(delivery, entry, id, message)))
             }

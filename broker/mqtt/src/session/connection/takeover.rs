@@ -60,8 +60,9 @@ impl Session {
     /// confirmation in [`Session::take_turn`].
     pub(crate) fn may_wait_for_takeover(&self) -> bool {
         let stall = self.connections.sessions.last_stall();
-        let mut earlier = self.earlier.iter();
-        earlier.any(|earlier| !earlier.done.is_cancelled())
+        self.earlier
+            .iter()
+            .any(|earlier| !earlier.done.is_cancelled())
             || self.confirmed_stall.load(Ordering::Relaxed) != stall
     }
 

@@ -92,8 +92,9 @@ pub(super) struct Flow {
 
 impl Flow {
     fn under_cap(&self) -> usize {
-        let budget = self.budget.as_deref();
-        budget.map_or(usize::MAX, DeliveryBudget::under_cap)
+        self.budget
+            .as_deref()
+            .map_or(usize::MAX, DeliveryBudget::under_cap)
     }
 
     fn spare(&self) -> usize {

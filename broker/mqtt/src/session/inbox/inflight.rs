@@ -189,8 +189,9 @@ impl Inbox {
     }
 
     fn flights_of(&mut self, take: &Take) -> impl Iterator<Item = (&u16, &mut InflightMessage)> {
-        let flights = self.inflight.iter_mut();
-        flights.filter(move |(_, flight)| flight.take.as_deref() == Some(take))
+        self.inflight
+            .iter_mut()
+            .filter(move |(_, flight)| flight.take.as_deref() == Some(take))
     }
 
     /// Marks the QoS 2 messages that `take` is about to request from a shared subscription as
@@ -219,8 +220,9 @@ impl Inbox {
     /// Returns one of the session's requests for QoS 2 messages that the shared subscription has
     /// not answered yet.
     pub(crate) fn open_take(&self) -> Option<Arc<Take>> {
-        let mut flights = self.inflight.values();
-        flights.find_map(|flight| flight.take.clone())
+        self.inflight
+            .values()
+            .find_map(|flight| flight.take.clone())
     }
 
     /// Acknowledges a QoS 2 message to its shared subscription once the message is stored as in

@@ -93,8 +93,9 @@ impl LazyInbox {
     /// Returns the partitions that the session's plain subscriptions match but cannot read yet,
     /// because the start offset or the partition is not available.
     pub(crate) fn deferred(&self) -> Vec<PartitionId> {
-        let inbox = self.inbox.get().into_iter();
-        inbox
+        self.inbox
+            .get()
+            .into_iter()
             .flat_map(|inbox| inbox.follower().deferred())
             .collect()
     }

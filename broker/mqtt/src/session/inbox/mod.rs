@@ -175,8 +175,10 @@ impl Inbox {
         let Some(number) = id else {
             return Some((&mut self.own, self.retained.as_deref_mut()));
         };
-        let mut replays = self.replays.iter_mut();
-        let replay = replays.find(|replay| replay.start.number == number)?;
+        let replay = self
+            .replays
+            .iter_mut()
+            .find(|replay| replay.start.number == number)?;
         Some((&mut replay.stream, None))
     }
 

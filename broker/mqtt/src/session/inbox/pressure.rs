@@ -64,8 +64,10 @@ impl Inbox {
             return true;
         }
 
-        let budget = self.flow.budget.as_ref();
-        budget.is_some_and(|budget| spare_of(&budget.share.lease()) == 0)
+        self.flow
+            .budget
+            .as_ref()
+            .is_some_and(|budget| spare_of(&budget.share.lease()) == 0)
     }
 
     /// Ends the effects of pressure that are over. Call this when the connection asks for messages,
@@ -85,7 +87,9 @@ impl Inbox {
                 self.queued_cost() < grant.bytes() && !self.pacing.holds_resends()
             }
         };
-        self.flow.reservation.take_if(|_| is_over);
+        if is_over {
+            self.flow.reservation = None;
+        }
         self.flow.is_frugal = self.flow.is_frugal && self.flow.is_tight();
 
         let Some(excused_lag) = self.flow.excused_lag else {

@@ -432,7 +432,9 @@ impl DeliveryQueue {
             "an empty queue has no bytes"
         );
 
-        self.waiting_topics.take_if(|_| self.windowed.is_empty());
+        if self.windowed.is_empty() {
+            self.waiting_topics = None;
+        }
         for queue in [&mut self.passing, &mut self.windowed] {
             if queue.is_empty() && queue.capacity() > 64 {
                 queue.shrink_to(0);

@@ -22,8 +22,8 @@ impl Inbox {
     /// Whether the session has nothing to read from the log, for plain subscriptions, replays or
     /// evicted messages.
     pub(crate) fn is_caught_up(&self) -> bool {
-        let mut replays = self.replays.iter();
-        self.streams().all(DeliveryStream::is_caught_up) && replays.all(|one| one.slot.is_none())
+        self.streams().all(DeliveryStream::is_caught_up)
+            && self.replays.iter().all(|one| one.slot.is_none())
     }
 
     /// Whether a read for the plain subscriptions is in flight.

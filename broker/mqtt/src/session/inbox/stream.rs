@@ -289,8 +289,8 @@ impl DeliveryStream {
     ) -> impl Iterator<Item = (PartitionId, Offset)> {
         let own = handed
             .iter()
-            .filter(|token| token.is_from_own_follower() && token.replay() == self.id);
-        let own = own.map(|token| (token.partition, token.offset));
+            .filter(|token| token.is_from_own_follower() && token.replay() == self.id)
+            .map(|token| (token.partition, token.offset));
         self.queue.unsent().chain(own)
     }
 
@@ -305,8 +305,11 @@ impl DeliveryStream {
         &self,
         handed: &VecDeque<Token>,
     ) -> Option<Vec<(PartitionId, Offset)>> {
-        let moved = self.follower.moved()?.iter();
-        let positions = moved.filter_map(|id| Some((*id, self.follower.position(*id)?)));
+        let positions = self
+            .follower
+            .moved()?
+            .iter()
+            .filter_map(|id| Some((*id, self.follower.position(*id)?)));
         Some(self.lowered_to_unsent(positions.collect(), handed))
     }
 

@@ -171,8 +171,10 @@ impl Interrupted {
 }
 
 fn has_none(index: &Retained, subscription: &Subscription) -> bool {
-    let mut filters = subscription.filters().iter();
-    filters.all(|filter| index.has_none(filter))
+    subscription
+        .filters()
+        .iter()
+        .all(|filter| index.has_none(filter))
 }
 
 /// Calls `read` on the state of a session's unsent retained messages. Returns `None` if the

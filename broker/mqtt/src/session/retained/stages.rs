@@ -161,7 +161,11 @@ impl PendingRetained {
             }
         }
 
-        Some(self.late_task.take_if(|_| self.late.is_empty()).is_some())
+        let is_done = self.late.is_empty();
+        if is_done {
+            self.late_task = None;
+        }
+        Some(is_done)
     }
 
     pub(crate) fn advance(&mut self, event: WalkEvent<'_>) {

@@ -98,8 +98,10 @@ impl Subscription {
         record: &Scanned<'_>,
     ) -> bool {
         let is_own = self.options.no_local && record.view.publisher() == Some(client_id.as_bytes());
-        let replay = self.replay.as_ref();
-        let is_replayed = replay.is_some_and(|start| record.timestamp.0 >= start.from_ms);
+        let is_replayed = self
+            .replay
+            .as_ref()
+            .is_some_and(|start| record.timestamp.0 >= start.from_ms);
         !is_own && (is_replayed || self.covers_record(partition, record.offset, record.transaction))
     }
 
@@ -206,8 +208,10 @@ impl Subscription {
     }
 
     pub(crate) fn number(&self, session: u64) -> u64 {
-        let narrowed = self.narrowed.as_ref();
-        let number = narrowed.map(|narrowed| narrowed.number);
-        number.or_else(|| self.replay_number()).unwrap_or(session)
+        self.narrowed
+            .as_ref()
+            .map(|narrowed| narrowed.number)
+            .or_else(|| self.replay_number())
+            .unwrap_or(session)
     }
 }

@@ -111,8 +111,11 @@ impl Sessions {
 
     /// Returns the number of the cluster's sessions that are not stored as offline.
     pub(crate) fn stored_online(&self) -> usize {
-        let parts = self.owners.parts().iter();
-        parts.map(|part| part.known.lock().table.online()).sum()
+        self.owners
+            .parts()
+            .iter()
+            .map(|part| part.known.lock().table.online())
+            .sum()
     }
 
     /// Returns the decoded records of a client's offline session, if this node is responsible for

@@ -141,8 +141,11 @@ impl Sessions {
 
     /// Returns the online sessions, ordered by number.
     pub(crate) fn all_online(&self) -> Vec<Arc<SessionEntry>> {
-        let online = self.online.iter();
-        let mut all: Vec<_> = online.map(|entry| entry.value().clone()).collect();
+        let mut all: Vec<_> = self
+            .online
+            .iter()
+            .map(|entry| entry.value().clone())
+            .collect();
         all.sort_unstable_by_key(|entry| entry.number);
         all
     }

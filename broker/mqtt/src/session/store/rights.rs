@@ -44,8 +44,9 @@ impl Sessions {
     /// Whether a client's will must be dropped, because the user is removed or the client is
     /// banned.
     pub(crate) fn is_will_revoked(&self, caller: &Caller, user: Option<&User>) -> bool {
-        let rules = self.rules.as_ref();
-        rules.is_some_and(|rules| rules.is_revoked(caller, user))
+        self.rules
+            .as_ref()
+            .is_some_and(|rules| rules.is_revoked(caller, user))
     }
 
     /// Drops the revoked will of an offline session, and sets the expiry interval of a removed

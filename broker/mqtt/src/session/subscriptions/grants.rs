@@ -81,8 +81,10 @@ impl Subscriptions {
 
     /// Whether a subscription's granted filters may match records of a Kafka topic.
     pub(crate) fn wants(&self, image: &Image, subscription: &Subscription, topic: &Topic) -> bool {
-        let mut filters = subscription.filters().iter();
-        filters.any(|filter| self.router.is_relevant(image, filter, topic))
+        subscription
+            .filters()
+            .iter()
+            .any(|filter| self.router.is_relevant(image, filter, topic))
     }
 
     /// Replaces a session's subscription `removed` by `added` in the node's subscription trie, in

@@ -58,8 +58,10 @@ impl Subscriptions {
         filters: &[SubscribeFilter],
     ) -> Result<Vec<Result<QoS, u8>>, PublishError> {
         let image = self.core.image();
-        let rules = self.rules.as_ref();
-        let rights = rules.map(|rules| entry.state.lock().rights(rules).rights().clone());
+        let rights = self
+            .rules
+            .as_ref()
+            .map(|rules| entry.state.lock().rights(rules).rights().clone());
         let mut starts = KnownStarts::new();
         let mut answers = Vec::with_capacity(filters.len());
         for asked in filters {

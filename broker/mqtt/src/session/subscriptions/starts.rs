@@ -44,8 +44,10 @@ impl Subscriptions {
     ) -> Result<Starts, PublishError> {
         let (level, _) = split_first_level(filter);
         let is_enough = |starts: &Starts| {
-            let mut unanswered = starts.unanswered.iter();
-            !unanswered.any(|id| self.starts.depends_on(image, filter, *id))
+            !starts
+                .unanswered
+                .iter()
+                .any(|id| self.starts.depends_on(image, filter, *id))
         };
         let asked = match known.get(level) {
             Some(starts) if is_enough(starts) => return Ok(starts.clone()),

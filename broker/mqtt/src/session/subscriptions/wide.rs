@@ -17,8 +17,9 @@ const SUBSCRIPTIONS_MAX: usize = 32;
 impl Subscription {
     /// Whether the subscription is plain, and each of its granted filters begins with `+`.
     pub(super) fn is_wide(&self) -> bool {
-        let mut filters = self.filters().iter();
-        self.is_plain() && self.is_granted() && filters.all(|filter| filter.starts_with('+'))
+        self.is_plain()
+            && self.is_granted()
+            && self.filters().iter().all(|filter| filter.starts_with('+'))
     }
 }
 

@@ -300,8 +300,10 @@ impl SessionState {
         keys.extend(filters.map(|filter| Key::Subscription { client, filter }.encode()));
         let mut packet_ids: Vec<u16> = self.inbound.keys().copied().collect();
         packet_ids.sort_unstable();
-        let intents = packet_ids.into_iter();
-        keys.extend(intents.map(|packet_id| Key::Intent { client, packet_id }.encode()));
+        let intents = packet_ids
+            .into_iter()
+            .map(|packet_id| Key::Intent { client, packet_id }.encode());
+        keys.extend(intents);
         keys.push(Key::Outbound { client }.encode());
         keys.push(Key::Session { client }.encode());
         keys

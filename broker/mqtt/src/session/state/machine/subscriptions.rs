@@ -107,8 +107,10 @@ impl SessionState {
         let version = self.subscriptions_version;
         let known = self.inbox.subscription_bytes(version);
         let bytes = known.unwrap_or_else(|| {
-            let all = self.subscriptions.values();
-            all.map(|each| each.cost(client_id)).sum()
+            self.subscriptions
+                .values()
+                .map(|each| each.cost(client_id))
+                .sum()
         });
         self.note_subscription_bytes(bytes);
         bytes
