@@ -154,6 +154,7 @@ impl TimekeeperTask {
             let others = self.read_others().await;
             let image = self.metadata.image();
             let steps = image.clock.steps_total;
+
             // A node that has taken more steps shows that the image here is stale.
             let is_current =
                 |others: &Vec<Reading>| others.iter().all(|other| other.steps <= steps);
@@ -176,12 +177,14 @@ impl TimekeeperTask {
                         .filter(is_far_ahead)
                         .map(|ms| ms.saturating_sub(monotonic_ms)),
                 };
+
                 let own_ms = self.clock.host_origin_ms();
                 let origin_ms = agreement::at_start(own_ms, &others, steps, recorded);
                 self.steps_taken = steps;
                 self.step_to(origin_ms, &image);
                 return others;
             }
+
             self.host.sleep(START_PAUSE).await;
         }
     }

@@ -162,6 +162,7 @@ impl Replication {
                 peer: deps.peer_address,
             };
             let (me, incarnation_file, is_intact, gateway) = register(registration).await?;
+
             let placer = Placer::new(deps.env.clone(), deps.metadata.clone());
             let parts = HostParts {
                 env: deps.env.clone(),
@@ -175,6 +176,7 @@ impl Replication {
             };
             let host = Host::new(parts, &deps.config);
             let registered_at = deps.env.now();
+
             let options = RepairOptions {
                 copy_rate: deps.config.cluster.copy_bytes_per_second,
                 serve_rate: deps.config.cluster.catch_up_bytes_per_second,
@@ -192,6 +194,7 @@ impl Replication {
                 host: host.clone(),
                 repair: repair.clone(),
             };
+
             // Heartbeats start before any partition is opened, because opening may take longer than
             // a session.
             let policies = deps.policies.clone();
@@ -210,6 +213,7 @@ impl Replication {
                 interval: Duration::from_millis(deps.config.cluster.heartbeat_interval_ms),
                 registry: deps.registry.clone(),
             })?;
+
             if !host.report(&deps.attributes).await {
                 host.spawn("attributes", host.clone().keep_reporting(deps.attributes));
             }
@@ -218,6 +222,7 @@ impl Replication {
                 repair.close().await;
                 return Err(error);
             }
+
             let disk = host.watch_disk(&deps.config, &deps.registry)?;
             let streams = match &deps.peers {
                 Some(peers) => {
@@ -229,6 +234,7 @@ impl Replication {
                 }
                 None => None,
             };
+
             let (judged, verdict) = watch::channel(Verdict::default());
             let contact = Contact {
                 env: deps.env,
@@ -242,6 +248,7 @@ impl Replication {
             let log_dir = deps.config.data_dir.join("log");
             let log_dir = deps.config.cluster.roles.is_broker().then_some(&*log_dir);
             Prober::start(contact.clone(), log_dir, judged);
+
             host.await_sole_leaderships().await;
             Ok(Self {
                 contact,

@@ -122,6 +122,7 @@ impl Link {
                     shared.count_connection_event();
                     self.serve(shared, made, stream).await;
                     shared.count_connection_event();
+
                     if shared.env.now().saturating_sub(made_at) >= GOOD_AFTER {
                         backoff = BACKOFF_MIN;
                         self.set(LinkState::Dialling);
@@ -137,6 +138,7 @@ impl Link {
                     self.failed(shared, why, &mut last_failure);
                 }
             }
+
             let pause = shared.env.sleep(shared.with_jitter(backoff));
             tokio::select! {
                 biased;

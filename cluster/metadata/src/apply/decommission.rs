@@ -68,6 +68,7 @@ fn check_min_insync(image: &Image, id: BrokerId) -> Result<(), ApplyError> {
     if have == 0 {
         return Err(ApplyError::LastBroker { broker: id });
     }
+
     let topics = image.topics.values();
     let needs = topics.filter_map(|id| image.topic_by_id(*id)).map(|topic| {
         let need = usize::try_from(topic.min_insync(&image.broker_configs));

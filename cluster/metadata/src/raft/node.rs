@@ -461,6 +461,7 @@ impl RaftLog {
             if self.is_closing() {
                 return Err(ProposeError::Unavailable(Unavailability::Closing));
             }
+
             let (index, leader) = match self.route() {
                 ProposalRoute::Here => (self.read_index().await, Some(self.node)),
                 ProposalRoute::Nowhere => (None, None),
@@ -481,6 +482,7 @@ impl RaftLog {
             if let Some(index) = index {
                 return self.applied(index, PROPOSE_MAX).await;
             }
+
             if self.env.now().saturating_sub(began) >= LEADERLESS_MAX {
                 let leader = leader.filter(|leader| *leader != self.node).map(broker);
                 let reason = Unavailability::NotLeader { leader };

@@ -361,6 +361,7 @@ impl ControllerInner {
             term.image(&image, now);
             term.lives(self.parties.me, now);
             term.suspect(refusing.into_iter(), now);
+
             let mut known = TickInputs {
                 fresh: &mut || SegmentId(Uuid::from_bytes(self.env.random_uuid())),
                 flush: &*self.flush,
@@ -373,8 +374,10 @@ impl ControllerInner {
                 voters: &|| self.voters(),
             };
             effects.extend(term.sideline(&quorum, self.sidelines_nodes, now));
+
             self.show_sidelined(&image, shown);
             self.show(term, shown, now);
+
             let idle = if term.is_alone() {
                 ALONE_PAUSE
             } else {

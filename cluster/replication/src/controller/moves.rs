@@ -434,6 +434,7 @@ fn held_up_by_faults(
     if healthy.values().all(|load| !load.has_disk_fault) {
         return Vec::new();
     }
+
     let is_sound = |member: &&Member| {
         healthy
             .get(*member)
@@ -442,6 +443,7 @@ fn held_up_by_faults(
     let seals = partitions.iter().filter_map(|&(partition, _, record)| {
         let open = record.active()?;
         let sound = open.isr.iter().filter(is_sound).count();
+
         // A leader removes a sidelined follower itself, if enough others are in sync.
         let is_obstacle = |member: &Member| {
             let needed = sound_needed(image, member.broker, open.min_insync_count());
@@ -462,6 +464,7 @@ fn held_up_by_faults(
                     && sound < open.min_insync_count()
             }
         };
+
         let is_due = is_held_up
             && open.state == SegmentState::Active
             && open

@@ -97,6 +97,7 @@ impl ControllerInner {
         let Ok(turn) = Arc::clone(&self.releasing).try_lock_owned() else {
             return;
         };
+
         let inner = Arc::clone(self);
         self.spawn("controller-releases", async move {
             // A corrupt pack can be replaced only while brokers have all later segments too.
@@ -111,6 +112,7 @@ impl ControllerInner {
                 {
                     return;
                 }
+
                 let mut copies = Vec::new();
                 for copy in some {
                     let is_next = !waiting.contains(&copy.partition);
@@ -120,11 +122,13 @@ impl ControllerInner {
                         waiting.insert(copy.partition);
                     }
                 }
+
                 if !copies.is_empty() {
                     let command = Command::ReleaseCopies { copies };
                     inner.propose(number, command).await;
                 }
             }
+
             if !waiting.is_empty() {
                 inner.env.sleep(RETRY_PAUSE).await;
             }

@@ -381,6 +381,7 @@ impl<H: RepairHost> Worker<H> {
             let Some(wanted) = first.cloned() else {
                 return;
             };
+
             self.running.insert(wanted.segment);
             let times = self.failed.get(&wanted.segment).map_or(0, |f| f.times);
             let looks = !self.looked_at.contains(&wanted.segment);
@@ -393,6 +394,7 @@ impl<H: RepairHost> Worker<H> {
                     None => (Err(NotCopied::InFlight), false),
                 };
                 drop(fetch_guard);
+
                 let done_with = CopyOutcome {
                     wanted,
                     result,
