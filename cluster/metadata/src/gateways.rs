@@ -45,8 +45,8 @@ impl Image {
 
     /// The number of registered nodes that are neither gateways nor removed.
     pub fn stateful_nodes(&self) -> usize {
-        let nodes = self.brokers.values();
-        nodes
+        self.brokers
+            .values()
             .filter(|node| !node.roles.gateway && !node.removed)
             .count()
     }

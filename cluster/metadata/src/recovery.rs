@@ -244,8 +244,11 @@ fn commands(image: &Image, survivors: &BTreeSet<BrokerId>) -> Vec<Command> {
         );
     }
 
-    let nodes = image.brokers.values();
-    for node in nodes.filter(|node| !node.roles.gateway && !survivors.contains(&node.id)) {
+    let lost_nodes = image
+        .brokers
+        .values()
+        .filter(|node| !node.roles.gateway && !survivors.contains(&node.id));
+    for node in lost_nodes {
         let member = Member::new(node.id, node.incarnation);
         commands.push(Command::FenceBroker { member });
         commands.push(if image.feature_level >= FeatureLevel::V2 {

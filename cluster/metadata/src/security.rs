@@ -245,13 +245,13 @@ impl fmt::Display for Acl {
 impl QuotaEntity {
     /// Returns the parts that are set, each with Kafka's name of the entity type.
     pub fn parts(&self) -> impl Iterator<Item = (&'static str, &EntityName)> {
-        let all = [
+        [
             ("user", &self.user),
             ("client-id", &self.client_id),
             ("ip", &self.ip),
-        ];
-        let all = all.into_iter();
-        all.filter_map(|(kind, name)| Some((kind, name.as_ref()?)))
+        ]
+        .into_iter()
+        .filter_map(|(kind, name)| Some((kind, name.as_ref()?)))
     }
 }
 

@@ -93,8 +93,11 @@ impl Contact {
     fn has_others(&self) -> bool {
         let image = self.host.image();
         let me = self.host.me().broker;
-        let mut nodes = image.brokers.values();
-        self.peers.is_some() && nodes.any(|node| node.id != me && !node.roles.gateway && !node.lost)
+        self.peers.is_some()
+            && image
+                .brokers
+                .values()
+                .any(|node| node.id != me && !node.roles.gateway && !node.lost)
     }
 
     /// Returns whether this node has lost the controller, reaches no other node, and leads no

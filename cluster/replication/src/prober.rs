@@ -173,8 +173,11 @@ impl Prober {
     }
 
     fn answer(&self, from: BrokerId, probe: Probe) -> ProbeAnswer {
-        let mut reports = probe.reports.iter();
-        if let Some(own) = reports.find(|report| report.member.broker == from) {
+        let own = probe
+            .reports
+            .iter()
+            .find(|report| report.member.broker == from);
+        if let Some(own) = own {
             self.probes.lock().take_report(own.clone());
         }
         self.contact.controller.take_reports(probe.reports);

@@ -233,8 +233,9 @@ impl PeersState {
 
     pub(crate) fn is_connected(&self, node: BrokerId) -> bool {
         let links = self.links.lock();
-        let mut lanes = Lane::ALL.iter();
-        lanes.any(|lane| links.get(&(node, *lane)).is_some_and(|link| link.is_up()))
+        Lane::ALL
+            .iter()
+            .any(|lane| links.get(&(node, *lane)).is_some_and(|link| link.is_up()))
     }
 
     pub(crate) fn address(&self, node: BrokerId) -> Option<PeerAddress> {

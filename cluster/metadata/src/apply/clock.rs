@@ -18,12 +18,15 @@ pub(super) fn record(
     }
     if let Some(from_ms) = stepped_from_ms {
         // Each ban keeps its remaining duration across the step.
-        let bans = image.security.bans.iter();
-        let moved = bans.filter_map(|(target, until_ms)| {
-            let left_ms = (*until_ms)?.saturating_sub(from_ms);
-            Some((target.clone(), Some(now_ms.saturating_add(left_ms))))
-        });
-        let moved: Vec<_> = moved.collect();
+        let moved: Vec<_> = image
+            .security
+            .bans
+            .iter()
+            .filter_map(|(target, until_ms)| {
+                let left_ms = (*until_ms)?.saturating_sub(from_ms);
+                Some((target.clone(), Some(now_ms.saturating_add(left_ms))))
+            })
+            .collect();
         if !moved.is_empty() {
             security::alter_bans(image, &moved, &[], i64::MIN)?;
         }

@@ -54,8 +54,10 @@ fn check_not_late(
         return Err(ApplyError::StaleVersion { current });
     }
     let broker = copy.member.broker;
-    let chain = partition.segments.iter();
-    let mut known = chain.take_while(|segment| segment.epoch <= observed.epoch);
+    let mut known = partition
+        .segments
+        .iter()
+        .take_while(|segment| segment.epoch <= observed.epoch);
     if known.any(|segment| segment.replicas.contains(&broker)) {
         Ok(())
     } else {
@@ -150,13 +152,14 @@ fn check<'a>(image: &'a Image, copy: &SegmentCopy) -> Result<&'a SegmentRecord, 
 
 /// Returns the index of `member` among the segment's complete copies.
 fn find(segment: &SegmentRecord, member: Member) -> Option<usize> {
-    let mut complete = segment.complete.iter();
-    complete.position(|copy| copy.member() == member)
+    segment
+        .complete
+        .iter()
+        .position(|copy| copy.member() == member)
 }
 
 fn find_sealed(partition: &PartitionRecord, id: SegmentId) -> Result<&SegmentRecord, ApplyError> {
-    let mut chain = partition.segments.iter();
-    let segment = chain.find(|segment| segment.id == id);
+    let segment = partition.segments.iter().find(|segment| segment.id == id);
     let current = partition.active().map(|open| open.id);
     let segment = segment.ok_or(ApplyError::StaleSegment { current })?;
     if segment.state.is_open() {

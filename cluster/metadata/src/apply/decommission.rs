@@ -69,11 +69,14 @@ fn check_min_insync(image: &Image, id: BrokerId) -> Result<(), ApplyError> {
         return Err(ApplyError::LastBroker { broker: id });
     }
 
-    let topics = image.topics.values();
-    let needs = topics.filter_map(|id| image.topic_by_id(*id)).map(|topic| {
-        let need = usize::try_from(topic.min_insync(&image.broker_configs));
-        (need.unwrap_or(1), !topic.internal, &topic.name)
-    });
+    let needs = image
+        .topics
+        .values()
+        .filter_map(|id| image.topic_by_id(*id))
+        .map(|topic| {
+            let need = usize::try_from(topic.min_insync(&image.broker_configs));
+            (need.unwrap_or(1), !topic.internal, &topic.name)
+        });
     match needs.max().filter(|(need, ..)| *need > have) {
         Some((need, _, topic)) => Err(ApplyError::BreaksMinInsync {
             topic: topic.clone(),

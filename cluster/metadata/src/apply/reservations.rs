@@ -64,7 +64,9 @@ pub(super) fn skip(
 /// the gap. A client that compares that commit with the end offset would reset it. So only a
 /// cluster's sole broker hides the gap, which it knows before it serves any client.
 fn hides_gaps(image: &Image) -> bool {
-    let nodes = image.brokers.values();
-    let brokers = nodes.filter(|node| node.roles.broker && !node.lost);
+    let brokers = image
+        .brokers
+        .values()
+        .filter(|node| node.roles.broker && !node.lost);
     image.feature_level >= FeatureLevel::V6 && brokers.count() == 1
 }

@@ -54,8 +54,10 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
     topics::insert(&mut next, &create)?;
 
     let created = topic_mut(&mut next, id)?;
-    let layers = topic.layers.as_ref();
-    created.layers = layers.map(|layers| Arc::new(layers.fitted_to(&topic.configs)));
+    created.layers = topic
+        .layers
+        .as_ref()
+        .map(|layers| Arc::new(layers.fitted_to(&topic.configs)));
     for (record, restored) in created.partitions.iter_mut().zip(&topic.partitions) {
         add_history(Arc::make_mut(record), restored, image.feature_level)?;
     }

@@ -244,8 +244,7 @@ fn check_nobody_decides(
 
 fn find_answer(commit: &CommitSeal, member: Member) -> Option<&Answer> {
     let of_any_incarnation = !Rule::ANSWERS_ARE_CURRENT.holds();
-    let mut answers = commit.answers.iter();
-    answers.find(|answer| {
+    commit.answers.iter().find(|answer| {
         answer.member == member || (of_any_incarnation && answer.member.broker == member.broker)
     })
 }

@@ -233,8 +233,11 @@ pub(super) fn turn_off(topic: &mut Topic, level: FeatureLevel) {
     for partition in topic.partitions.iter_mut() {
         let partition = Arc::make_mut(partition);
         // A segment that no broker holds would block every reader permanently.
-        let mut chain = partition.segments.iter();
-        if let Some(last) = chain.rposition(|segment| is_only_in_store(partition, segment)) {
+        let last_remote = partition
+            .segments
+            .iter()
+            .rposition(|segment| is_only_in_store(partition, segment));
+        if let Some(last) = last_remote {
             partition.segments = partition.segments.split_off(last + 1);
         }
         partition.log_start = partition.local_start();

@@ -146,8 +146,10 @@ fn contradiction(
             "duplicate node id {id}: also used by the node at seed {seed}"
         ));
     }
-    let mut others = founders.values();
-    if let Some((other, _)) = others.find(|(_, node)| node.directory_id == hello.me.directory_id) {
+    let duplicate = founders
+        .values()
+        .find(|(_, node)| node.directory_id == hello.me.directory_id);
+    if let Some((other, _)) = duplicate {
         return Some(format!(
             "seeds {other} and {seed} are the same node (node id {id})"
         ));

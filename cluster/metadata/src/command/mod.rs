@@ -488,10 +488,10 @@ impl Command {
             Self::RecordClock { .. }
             | Self::ClaimBackupStore { .. }
             | Self::RestoreClockSteps { .. } => FeatureLevel::V4,
-            Self::AlterLink(change) => {
-                let link = change.link.as_ref();
-                link.map_or(FeatureLevel::V3, |link| link.spec.feature_level())
-            }
+            Self::AlterLink(change) => change
+                .link
+                .as_ref()
+                .map_or(FeatureLevel::V3, |link| link.spec.feature_level()),
             Self::SetDiskState { .. }
             | Self::MarkCorrupt { .. }
             | Self::ReportLoss { .. }
@@ -513,7 +513,9 @@ impl Command {
                     | RouteChange::RestoreRemoval { .. },
             } => FeatureLevel::V3,
             Self::RestoreTopic { topic }
-                if (topic.partitions.iter())
+                if topic
+                    .partitions
+                    .iter()
                     .flat_map(|partition| &partition.sealed)
                     .any(|segment| segment.gap_end.is_some()) =>
             {

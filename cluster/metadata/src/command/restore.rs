@@ -87,15 +87,20 @@ pub struct RestoredSegment {
 
 impl RestoredTopic {
     pub(super) fn needs_level_6(&self) -> bool {
-        let layers = self.layers.as_ref();
-        self.has_sparkplug_metrics || layers.is_some_and(|layers| !layers.reset.is_empty())
+        self.has_sparkplug_metrics
+            || self
+                .layers
+                .as_ref()
+                .is_some_and(|layers| !layers.reset.is_empty())
     }
 
     pub(super) fn needs_level_5(&self) -> bool {
-        let mut partitions = self.partitions.iter();
         self.layers.is_some()
             || self.origin == TopicOrigin::DeadLetters
             || self.offset_floor.is_some()
-            || partitions.any(|partition| partition.records_end.is_some())
+            || self
+                .partitions
+                .iter()
+                .any(|partition| partition.records_end.is_some())
     }
 }

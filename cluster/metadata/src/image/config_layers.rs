@@ -32,8 +32,9 @@ impl ConfigLayers {
         configs: impl IntoIterator<Item = (String, String)>,
         is_chosen: impl Fn(&str, &String) -> bool,
     ) -> Self {
-        let configs = configs.into_iter();
-        let (chosen, own) = configs.partition(|(name, value)| is_chosen(name, value));
+        let (chosen, own) = configs
+            .into_iter()
+            .partition(|(name, value)| is_chosen(name, value));
         let reset = BTreeSet::new();
         Self { own, chosen, reset }
     }

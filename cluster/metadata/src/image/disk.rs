@@ -93,8 +93,7 @@ impl Image {
             .and_then(|known| known.disk.free_percent);
         percent.is_some_and(|percent| {
             let enough = percent.saturating_add(STEP_PERCENT).saturating_mul(2);
-            let mut others = self.brokers.values();
-            others.any(|other| {
+            self.brokers.values().any(|other| {
                 other.is_available() && other.disk.fault.is_none() && other.disk.room() >= enough
             })
         })

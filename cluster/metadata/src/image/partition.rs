@@ -304,8 +304,9 @@ impl SegmentRecord {
 
     /// Returns the lowest leader epoch that a batch in the segment may have.
     pub fn first_epoch(&self) -> LeaderEpoch {
-        let compaction = self.compaction.as_ref();
-        compaction.map_or(self.epoch, |compaction| compaction.first_epoch)
+        self.compaction
+            .as_ref()
+            .map_or(self.epoch, |compaction| compaction.first_epoch)
     }
 
     /// The largest epoch before the segment's own that is at most `asked`.

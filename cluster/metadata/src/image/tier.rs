@@ -165,16 +165,18 @@ impl PartitionRecord {
     /// Returns whether a segment of the chain is below the tier end, so that no broker needs to
     /// hold the segment.
     pub fn is_tiered(&self, segment: &SegmentRecord) -> bool {
-        let tier = self.tier.as_ref();
-        tier.is_some_and(|tier| segment.end.is_some_and(|end| end <= tier.end))
+        self.tier
+            .as_ref()
+            .is_some_and(|tier| segment.end.is_some_and(|end| end <= tier.end))
     }
 
     /// Returns the sealed segments with readable records that the store lacks, oldest first. The
     /// next commit may add any prefix of the list.
     pub fn untiered(&self) -> impl Iterator<Item = &SegmentRecord> {
         let from = self.tier_end().max(self.log_start);
-        let segments = self.segments.iter();
-        segments.filter(move |segment| segment.end > Some(from))
+        self.segments
+            .iter()
+            .filter(move |segment| segment.end > Some(from))
     }
 
     /// Returns the segments that may be dropped from the chain because the store has them, oldest

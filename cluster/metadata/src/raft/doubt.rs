@@ -56,8 +56,11 @@ impl RestartDoubt {
         voters: &[BTreeSet<NodeId>],
         now: Duration,
     ) -> bool {
-        let mut ends = self.ends.values();
-        let patience = if ends.any(|(told, end)| now < *told + PRE_VOTE_TTL && *end > last) {
+        let is_behind = self
+            .ends
+            .values()
+            .any(|(told, end)| now < *told + PRE_VOTE_TTL && *end > last);
+        let patience = if is_behind {
             DEFERENCE_MAX
         } else if self.has_heard(voters) {
             Duration::ZERO

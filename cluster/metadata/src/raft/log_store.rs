@@ -168,8 +168,8 @@ impl RaftLogStorage<Types> for LogStore {
     async fn get_log_state(&mut self) -> StorageResult<LogState<Types>> {
         self.on_store(StoreOperation::ReadLog, |store| {
             let last_purged_log_id: Option<LogId> = get(store, Key::Purged, "purged log id")?;
-            let last = store.last()?;
-            let last = last
+            let last = store
+                .last()?
                 .map(|bytes| from_bytes::<Entry>("log entry", &bytes))
                 .transpose()?;
             let last_log_id = last.map(|entry| entry.log_id).or(last_purged_log_id);

@@ -34,8 +34,11 @@ impl MemoryDisk {
     /// Returns the commands in the disk's log, applied or rejected, oldest first.
     pub fn commands(&self) -> Vec<Command> {
         let content = self.0.lock();
-        let entries = content.log.values();
-        entries.filter_map(|entry| command_of(entry)).collect()
+        content
+            .log
+            .values()
+            .filter_map(|entry| command_of(entry))
+            .collect()
     }
 }
 

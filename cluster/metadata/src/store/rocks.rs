@@ -217,11 +217,11 @@ fn is_out_of_descriptors(error: &StoreError) -> bool {
 /// # Errors
 /// Fails if the number is below `synced`, the number of writes that had completed.
 fn recovered_writes(db: &DB, synced: Option<u64>) -> Result<u64, StoreError> {
-    let stored = db
+    let found = db
         .get_cf(family(db, META)?, SYNCED_WRITES)
-        .map_err(engine)?;
-    let stored = stored.and_then(|bytes| <[u8; 8]>::try_from(bytes).ok());
-    let found = stored.map_or(0, u64::from_be_bytes);
+        .map_err(engine)?
+        .and_then(|bytes| <[u8; 8]>::try_from(bytes).ok())
+        .map_or(0, u64::from_be_bytes);
     match synced {
         Some(synced) if found < synced => Err(StoreError::SyncedWritesLost { found, synced }),
         _ => Ok(found),
@@ -361,8 +361,9 @@ impl Store for RocksStore {
             return Ok(());
         };
         flush_to_tables(&db)?;
-        let sync_point = self.sync_point.as_ref();
-        sync_point.map_or(Ok(()), |sync_point| sync_point.lock().remove())
+        self.sync_point
+            .as_ref()
+            .map_or(Ok(()), |sync_point| sync_point.lock().remove())
     }
 }
 

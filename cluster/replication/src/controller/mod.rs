@@ -394,9 +394,13 @@ impl ControllerInner {
     }
 
     fn voters(&self) -> BTreeSet<BrokerId> {
-        let members = self.metadata.status().members.into_iter();
-        let voters = members.filter(|member| member.voter);
-        voters.map(|member| member.node).collect()
+        self.metadata
+            .status()
+            .members
+            .into_iter()
+            .filter(|member| member.voter)
+            .map(|member| member.node)
+            .collect()
     }
 
     /// Logs the changes of the sidelined nodes, and updates their metric.

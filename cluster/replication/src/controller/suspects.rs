@@ -74,8 +74,7 @@ impl Suspects {
 
     /// Returns the incarnations that reject connections, each with the time of the last rejection.
     pub(crate) fn refusing(&self) -> impl Iterator<Item = (Member, Duration)> {
-        let refusing = self.nodes.iter();
-        refusing.filter_map(|(id, known)| {
+        self.nodes.iter().filter_map(|(id, known)| {
             let refused = known.refused?;
             Some((Member::new(*id, known.incarnation), refused))
         })

@@ -169,8 +169,10 @@ impl Host {
 
     /// Returns the failed partitions with their reasons, sorted by id.
     pub(crate) fn failures(&self) -> Vec<(PartitionId, String)> {
-        let failed = self.inner.failed.iter();
-        let mut all: Vec<_> = failed
+        let mut all: Vec<_> = self
+            .inner
+            .failed
+            .iter()
             .map(|entry| (*entry.key(), entry.value().clone()))
             .collect();
         all.sort_unstable();

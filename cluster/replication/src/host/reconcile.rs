@@ -279,14 +279,18 @@ impl Host {
                 state.frozen = None;
                 let held = active.is_some_and(|active| active.held);
                 let ends = hosted.ends();
-                state.replica = held
-                    .then(|| Replica::new(self.me(), image, open, ends, self.inner.timers))
-                    .flatten();
+                state.replica = if held {
+                    Replica::new(self.me(), image, open, ends, self.inner.timers)
+                } else {
+                    None
+                };
                 state.attached = state.replica.is_some();
             }
 
-            let replica = state.replica.as_mut();
-            replica.map(|replica| replica.image(image, id, now))
+            state
+                .replica
+                .as_mut()
+                .map(|replica| replica.image(image, id, now))
         };
 
         hosted.tick_if_needed(self);

@@ -507,8 +507,10 @@ impl Hosted {
     /// Whether that segment is frozen for a planned seal.
     fn is_frozen(&self, segment: SegmentId) -> bool {
         let state = self.state.lock();
-        let planned = state.frozen.as_ref();
-        planned.is_some_and(|planned| planned.info.segment == segment)
+        state
+            .frozen
+            .as_ref()
+            .is_some_and(|planned| planned.info.segment == segment)
     }
 }
 

@@ -6,8 +6,10 @@ use mainstem_record::{BrokerId, Member, PartitionId};
 
 /// Whether `broker` is to hold anything of a partition.
 pub(super) fn is_hosted(record: &PartitionRecord, broker: BrokerId) -> bool {
-    let mut segments = record.segments.iter();
-    segments.any(|segment| segment.replicas.contains(&broker))
+    record
+        .segments
+        .iter()
+        .any(|segment| segment.replicas.contains(&broker))
 }
 
 /// Returns the log's specification of a segment. `held` says whether this node holds the segment.
@@ -30,8 +32,7 @@ pub(super) fn is_held(image: &Image, segment: &SegmentRecord, me: Member) -> boo
     if segment.state.is_open() {
         return segment.replicas.contains(&me.broker);
     }
-    let mut complete = segment.complete.iter();
-    complete.any(|copy| copy.member() == me) && image.is_current(me)
+    segment.complete.iter().any(|copy| copy.member() == me) && image.is_current(me)
 }
 
 /// Returns the log's role for the open segment `segment`. `fenced` is true if the state machine has

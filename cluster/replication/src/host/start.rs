@@ -234,8 +234,8 @@ impl Host {
         let Some(record) = image.partition(id) else {
             return hosted.is_none();
         };
-        let open = record.active();
-        let open = open
+        let open = record
+            .active()
             .filter(|open| open.state == SegmentState::Active && open.leader_member() == self.me());
         let Some(open) = open else {
             return true;

@@ -71,8 +71,10 @@ fn open_segments(
 /// Whether every replica of the segment `open` has all of the partition's sealed segments. A
 /// segment of which no broker has a copy does not count.
 fn has_history(record: &PartitionRecord, open: &SegmentRecord) -> bool {
-    let segments = record.segments.iter();
-    let mut copied = segments.filter(|segment| !segment.complete.is_empty());
+    let mut copied = record
+        .segments
+        .iter()
+        .filter(|segment| !segment.complete.is_empty());
     copied.all(|sealed| {
         let holds = |broker: &BrokerId| sealed.complete.iter().any(|copy| copy.broker == *broker);
         open.replicas.iter().all(holds)

@@ -122,15 +122,17 @@ impl Liveness {
 
     /// Returns the time until the next session ends, if no heartbeat arrives meanwhile.
     pub fn next_end(&self, now: Duration) -> Option<Duration> {
-        let sessions = self.sessions.values();
-        let ends = sessions.map(|session| {
-            session
-                .heard
-                .unwrap_or(session.since)
-                .saturating_add(self.timeout)
-        });
-        let left = ends.filter_map(|end| end.checked_sub(now));
-        left.filter(|left| !left.is_zero()).min()
+        self.sessions
+            .values()
+            .map(|session| {
+                session
+                    .heard
+                    .unwrap_or(session.since)
+                    .saturating_add(self.timeout)
+            })
+            .filter_map(|end| end.checked_sub(now))
+            .filter(|left| !left.is_zero())
+            .min()
     }
 
     /// Compares the sessions with the brokers in the image, and returns the transitions to commit.

@@ -78,8 +78,9 @@ impl PartitionView<'_> {
             return Vec::new();
         }
         let is_counted = |copy: &Complete| copy.member() == self.me && !copy.corrupt;
-        let segments = self.record.segments.iter();
-        segments
+        self.record
+            .segments
+            .iter()
             .filter(|segment| {
                 self.damaged.contains_key(&segment.id) && segment.complete.iter().any(is_counted)
             })
@@ -103,8 +104,9 @@ impl PartitionView<'_> {
         let local = self.segments.iter().filter(|here| here.end.is_some());
         let mut by_id = HashMap::with_capacity(self.segments.len());
         by_id.extend(local.map(|here| (here.id, here)));
-        let segments = self.record.segments.iter();
-        segments
+        self.record
+            .segments
+            .iter()
             .filter(|segment| segment.state == SegmentState::Sealed)
             .filter_map(move |segment| Some((segment, *by_id.get(&segment.id)?)))
     }

@@ -225,9 +225,10 @@ impl<H: RepairHost> CopyService<H> {
     }
 
     fn segment(&self, question: &CopyQuestion, log: &Partition) -> Result<SegmentInfo, Rejection> {
-        let mut segments = log.segments().into_iter();
-        let found = segments.find(|info| info.id == question.segment && info.held);
-        found.ok_or_else(not_here)
+        log.segments()
+            .into_iter()
+            .find(|info| info.id == question.segment && info.held)
+            .ok_or_else(not_here)
     }
 }
 

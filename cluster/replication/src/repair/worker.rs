@@ -283,8 +283,7 @@ impl<H: RepairHost> Worker<H> {
             return;
         };
         let me = self.repair.inner.host.me();
-        let segments = record.segments.iter();
-        let own = segments.filter(|segment| {
+        let own = record.segments.iter().filter(|segment| {
             listed.contains(&segment.id) && segment.replicas.contains(&me.broker)
         });
         for sealed in own {
@@ -374,10 +373,12 @@ impl<H: RepairHost> Worker<H> {
     fn begin(&mut self) {
         let now = self.repair.inner.env.now();
         while self.running.len() < self.copies_max() {
-            let waiting = self.wanted.values().flatten().filter(|wanted| {
-                self.due(wanted) <= now && !self.running.contains(&wanted.segment)
-            });
-            let first = waiting.min_by_key(|wanted| (wanted.copies, wanted.partition, wanted.base));
+            let first = self
+                .wanted
+                .values()
+                .flatten()
+                .filter(|wanted| self.due(wanted) <= now && !self.running.contains(&wanted.segment))
+                .min_by_key(|wanted| (wanted.copies, wanted.partition, wanted.base));
             let Some(wanted) = first.cloned() else {
                 return;
             };

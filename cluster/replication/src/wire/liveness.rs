@@ -113,8 +113,9 @@ impl BrokerOrNone {
 impl HeartbeatAnswer {
     /// Whether an order says where the next segment goes.
     fn places(&self) -> bool {
-        let mut rolls = self.rolls.iter();
-        rolls.any(|roll| !roll.replicas.is_empty() || roll.leader.is_some())
+        self.rolls
+            .iter()
+            .any(|roll| !roll.replicas.is_empty() || roll.leader.is_some())
     }
 }
 

@@ -78,8 +78,8 @@ impl FrameReader<'_> {
             self.receipt_due = None;
         }
         self.fill(HEADER_BYTES).await?;
-        let header = self.buffer.split_to(HEADER_BYTES);
-        let header = header
+        let bytes = self.buffer.split_to(HEADER_BYTES);
+        let header = bytes
             .first_chunk()
             .expect("HEADER_BYTES bytes were split off");
         let header = Header::decode(header, self.connection.version)?;

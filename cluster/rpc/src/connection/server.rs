@@ -211,9 +211,9 @@ impl Connection {
             let mut linger = Duration::ZERO;
             let answer = handler
                 .call_with_linger(&connection.identity, body, &mut linger)
-                .await;
+                .await
+                .and_then(bounded);
 
-            let answer = answer.and_then(bounded);
             let (kind, payload) = match answer {
                 Ok(body) => (Kind::Answer, body),
                 Err(rejection) => (Kind::Reject, encode_rejection(&rejection)),

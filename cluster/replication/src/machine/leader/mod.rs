@@ -233,8 +233,11 @@ impl Leader {
     /// however long the segment was idle.
     fn note_growth(&mut self, log_end: Offset, now: Duration) {
         let before = self.ends.log_end;
-        let caught_up = self.followers.values_mut();
-        for progress in caught_up.filter(|progress| progress.leo >= before) {
+        let caught_up = self
+            .followers
+            .values_mut()
+            .filter(|progress| progress.leo >= before);
+        for progress in caught_up {
             progress.moved = now;
             progress.caught_up = now;
             progress.mark = (log_end, now);

@@ -102,13 +102,13 @@ impl Sealing {
         let eligible = self.segment.eligible();
         let is_eligible = |member: Member| {
             let of_any_incarnation = !Rule::ANSWERS_ARE_CURRENT.holds();
-            let mut eligible = eligible.iter();
-            eligible.any(|other| {
+            eligible.iter().any(|other| {
                 *other == member || (of_any_incarnation && other.broker == member.broker)
             })
         };
-        let mut answers = self.answers.values();
-        answers.any(|answer| is_eligible(answer.member) && answer.certificate <= end)
+        self.answers
+            .values()
+            .any(|answer| is_eligible(answer.member) && answer.certificate <= end)
     }
 
     /// Returns whether a certified `end` may still be below the high watermark, because no verified

@@ -52,7 +52,9 @@ impl Meter {
         if !delays.is_empty() || self.tried.is_some() {
             self.until_trial = self.until_trial.saturating_sub(1);
         }
-        self.tried.take_if(|_| self.until_trial == 0);
+        if self.until_trial == 0 {
+            self.tried = None;
+        }
 
         if delays.is_empty() {
             self.remembered = self.remembered.saturating_sub(1);

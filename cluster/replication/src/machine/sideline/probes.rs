@@ -109,7 +109,9 @@ impl Probes {
             }
             peer.silent = peer.silent.saturating_add(1);
             peer.until_large = peer.until_large.saturating_sub(1);
-            peer.answer.take_if(|_| peer.silent >= self.patience);
+            if peer.silent >= self.patience {
+                peer.answer = None;
+            }
             self.peers.insert(node.id, peer);
         }
 
@@ -175,8 +177,7 @@ impl Probes {
         if self.timing.is_some() {
             return false;
         }
-        let mut reports = self.reports.values();
-        if self.suspected > 0 || reports.any(|(report, _)| report.is_slow) {
+        if self.suspected > 0 || self.reports.values().any(|(report, _)| report.is_slow) {
             self.timing = Some(0);
         } else {
             self.sync_ms = None;
@@ -287,8 +288,9 @@ impl Probes {
 
     /// Returns the peers' recent answers.
     pub(super) fn answers(&self) -> impl Iterator<Item = (BrokerId, &ProbeAnswer)> {
-        let peers = self.peers.iter();
-        peers.filter_map(|(id, peer)| Some((*id, peer.answer.as_ref()?)))
+        self.peers
+            .iter()
+            .filter_map(|(id, peer)| Some((*id, peer.answer.as_ref()?)))
     }
 
     /// Returns the evidence that this node's disk is slow, if it is.

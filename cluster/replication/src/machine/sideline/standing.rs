@@ -152,8 +152,13 @@ impl Standing {
         if own.has_lost_controller || !is_in_service(&self.me.broker) {
             return None;
         }
-        let stuck = own.probes.report().stuck.into_iter();
-        let peers: BTreeSet<BrokerId> = stuck.filter(is_in_service).collect();
+        let peers: BTreeSet<BrokerId> = own
+            .probes
+            .report()
+            .stuck
+            .into_iter()
+            .filter(is_in_service)
+            .collect();
         if peers.is_empty() {
             own.probes.slow_disk(own.image)
         } else {

@@ -154,7 +154,11 @@ impl<R: Replicas> Sender<'_, R> {
     pub(super) fn mark_sent(&mut self, id: PartitionId, chunk: Chunk) -> Option<FramePart> {
         let sent = self.sent.get_mut(&id)?;
         let is_long = chunk.bytes >= FileSender::WORTH_BYTES;
-        let stored = is_long.then(|| sent.log.fresh_at(sent.next)).flatten();
+        let stored = if is_long {
+            sent.log.fresh_at(sent.next)
+        } else {
+            None
+        };
         let ends = sent.log.ends();
 
         // This check follows the read, because only batches read before the next segment began
