@@ -285,6 +285,7 @@ impl Loader {
             let canonical = respell(key, text)?.ok_or(reason)?;
             (key.set)(&mut self.config, &canonical)
         });
+
         match set {
             Ok(()) => {
                 self.units.insert(key.name, 1);

@@ -261,6 +261,7 @@ impl Loader {
                 }
             }
             own.expand_paths(home);
+
             let is_valid = own.errors.is_empty();
             for (found, all) in [
                 (own.errors, &mut self.errors),
@@ -272,6 +273,7 @@ impl Loader {
                     error
                 }));
             }
+
             if is_valid {
                 for (setting, problem) in self.add_listener(&name, &settings, &own.config) {
                     let written = settings.get(setting).or(settings.values().next());
@@ -279,6 +281,7 @@ impl Loader {
                     self.fail(&key(setting), place, problem);
                 }
             }
+
             for (setting, (value, place)) in settings {
                 if matches!(setting, "mount.point" | "client.id.override")
                     && let Some(problem) = mount_point::false_placeholder(&value)

@@ -472,6 +472,7 @@ impl Action for LinkAction {
             })
         };
         let named = |link: &Named| serde_json::to_value(link.body());
+
         match self {
             Self::Add { link, from, paused } => {
                 let body = link.to_add(from.clone(), *paused)?;
@@ -495,6 +496,7 @@ impl Action for LinkAction {
                     topic: topic.clone(),
                     all: *all,
                 };
+
                 if confirmation.is_needed() {
                     let loss = skip_loss(&link.look_up(options)?, &body);
                     confirm::ask(&loss)?;
@@ -505,6 +507,7 @@ impl Action for LinkAction {
                         ));
                     }
                 }
+
                 change("skip", serde_json::to_value(body)?, "")
             }
             Self::Retry { link, topic } => {
@@ -518,6 +521,7 @@ impl Action for LinkAction {
                 if confirmation.is_needed() {
                     confirm::ask(&removal_loss(&link.look_up(options)?))?;
                 }
+
                 let gone: LinkName =
                     Client::new(options)?.post("/api/v1/links/remove", &link.body())?;
                 output::show(options, &gone, |link| {

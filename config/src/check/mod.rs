@@ -306,6 +306,7 @@ fn group_bounds(config: &Config) -> Vec<(&'static str, i128, &'static str, i128)
             ]
         };
     }
+
     let chains: [&[&'static str]; 9] = [
         &ascending!("consumer", "session.timeout.ms"),
         &ascending!("consumer", "heartbeat.interval.ms"),
@@ -323,6 +324,7 @@ fn group_bounds(config: &Config) -> Vec<(&'static str, i128, &'static str, i128)
         &ascending!("share", "delivery.count.limit"),
         &ascending!("share", "partition.max.record.locks"),
     ];
+
     let value = |key: &str| config.value_of(key)?.parse::<i128>().ok();
     let pairs = chains
         .into_iter()

@@ -276,6 +276,7 @@ impl Worker {
             if state.is_closed {
                 return false;
             }
+
             // Workers that return from slow tasks can outnumber the cores.
             let is_surplus = state.active > self.pool.options.cores.get();
             if !is_surplus {
@@ -285,11 +286,13 @@ impl Worker {
                 return true;
             }
             drop(local);
+
             if let Some(driver) = state.driver.take_if(|_| !is_surplus) {
                 drop(state);
                 let began = self.pool.now();
                 driver.block_on(poll_fn(|context| self.poll_queues(context)));
                 let now = self.pool.now();
+
                 let mut state = self.pool.state.lock();
                 state.driver = Some(driver);
                 // A saturated pool also visits the driver, but hardly waits there.
@@ -299,6 +302,7 @@ impl Worker {
                 *slice_end = None;
                 continue;
             }
+
             // The driver's events are stale after a sleep.
             slice_end.get_or_insert(Duration::ZERO);
             state.active -= 1;

@@ -234,6 +234,7 @@ impl Links {
                 let full = format!("a cluster holds at most {LINKS_MAX} links");
                 return Err(Error::Invalid(full));
             }
+
             let created_ms = env.wall_ms();
             let selection = self.check(name, &spec, Vec::new(), options.check).await?;
             let from = spec::start(&spec).map_err(Error::Invalid)?;
@@ -241,12 +242,14 @@ impl Links {
                 None => self.remote_starts(name, &spec, None, options.check).await?,
                 Some(_) => BTreeMap::new(),
             };
+
             let mut starts = Vec::new();
             for (id, ..) in selection.partitions(&image) {
                 starts.push((id, self.start_of(id, from).await?));
             }
             starts.retain(|(_, offset)| *offset > Offset::ZERO);
             starts.sort_unstable();
+
             let link = Arc::new(Link {
                 // JSON readers keep 53 bits.
                 id: env.random_u64() >> 11,
@@ -259,6 +262,7 @@ impl Links {
             });
             self.commit(caller, "add-link", name, None, Some(link.clone()))
                 .await?;
+
             let notes = self
                 .retention_note(&selection, &link.spec)
                 .into_iter()

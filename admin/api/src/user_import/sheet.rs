@@ -76,6 +76,7 @@ fn try_records(
         .has_headers(false)
         .flexible(true)
         .from_reader(text.as_bytes().take(0));
+
     let mut is_cut = false;
     let rows = std::iter::from_fn(move || {
         let position = reader.position().clone();
@@ -85,11 +86,13 @@ fn try_records(
         let line = position.line() as usize + blank_lines;
         let bytes_max = (blank_lines + ROW_BYTES_MAX + "\n".len()) as u64;
         reader.get_mut().set_limit(bytes_max + 1);
+
         let mut row = StringRecord::new();
         // A flexible reader of text in memory fails only if the limit cuts a character.
         if is_cut || matches!(reader.read_record(&mut row), Ok(false)) {
             return None;
         }
+
         is_cut = reader.position().byte() - position.byte() > bytes_max;
         if is_cut {
             let error =
@@ -98,6 +101,7 @@ fn try_records(
         }
         Some(Ok((line, row)))
     });
+
     rows.filter(|row| !matches!(row, Ok((_, row)) if width(row) == 0))
 }
 

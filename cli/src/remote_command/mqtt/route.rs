@@ -93,6 +93,7 @@ impl Action for RouteAction {
                     from_now: arguments.from_now,
                 };
                 let added: MqttRoute = client.post("/mqtt/routes/add", &body)?;
+
                 if mainstem_sparkplug::route_may_split(
                     &added.filter,
                     added.key.as_deref(),
@@ -103,6 +104,7 @@ impl Action for RouteAction {
                          aliases get no names; use --filter 'spBv1.0/{group}/+/{node}/#' --key '{group}/{node}'",
                     );
                 }
+
                 output::show(options, &added, |route| {
                     vec![format!("added {}", line(route))]
                 })

@@ -101,6 +101,7 @@ impl SourceArguments {
                     let reason = format!("a schema has at most {FILES_MAX} files");
                     return Err(CommandError::file(root, reason));
                 }
+
                 let path = path.ok_or_else(|| {
                     let name = &importer.name;
                     let line = importer
@@ -114,6 +115,7 @@ impl SourceArguments {
                 })?;
                 files.push(read(&path, import)?);
             }
+
             next += 1;
         }
         Ok(())

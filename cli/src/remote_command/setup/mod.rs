@@ -190,6 +190,7 @@ fn show(options: &ConnectionOptions, client: &Client, plan: &Plan) -> Result<(),
         let count = output::counted(plan.changes.len(), "change");
         let mut lines = vec![format!("{count} for the cluster at {cluster}")];
         lines.extend(plan.changes.iter().map(line));
+
         let unlisted = plan.unlisted.iter();
         let unlisted =
             Vec::from_iter(unlisted.map(|(kind, count)| output::counted(count, kind.noun())));
@@ -199,8 +200,10 @@ fn show(options: &ConnectionOptions, client: &Client, plan: &Plan) -> Result<(),
                 unlisted.join(", ")
             ));
         }
+
         output::show_verbatim(&lines)?;
     }
+
     for text in plan.warnings.iter().chain(&plan.losses) {
         output::warn(text);
     }

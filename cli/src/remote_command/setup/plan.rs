@@ -280,6 +280,7 @@ impl Planner<'_> {
                 let text = format!("the topic {topic} does not exist: list it under [topics]");
                 return Err(self.reject(*line, text));
             }
+
             let is_stored = cluster.schemas.contains(*topic);
             let action = if is_stored {
                 Action::Change
@@ -296,6 +297,7 @@ impl Planner<'_> {
             self.request(Phase::Schemas, "/api/v1/setup/schema", json!(item));
             self.plan.removes_parts |= outcome.drops_versions;
         }
+
         for topic in &cluster.schemas {
             if !file.schemas.contains_key(topic) && self.prunes(Kind::Schemas, topic) {
                 self.request(

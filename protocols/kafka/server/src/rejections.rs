@@ -141,6 +141,7 @@ pub(crate) fn closed(metrics: &Metrics, caller: &Caller, connection: u64, end: &
         End::Connections(_) | End::ConnectionRate => (Closed::Quota, Level::WARN),
         End::Encode(_) => (Closed::Internal, Level::ERROR),
     };
+
     metrics.closed(reason);
     event_at!(
         level,

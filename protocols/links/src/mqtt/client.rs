@@ -325,6 +325,7 @@ impl MqttClient {
             Incoming::Packet(packet) => packet,
             Incoming::Unfit { packet_id, .. } => return self.acknowledge(packet_id).map(|()| None),
         };
+
         let event = match packet {
             ServerPacket::Publish(publish) => {
                 self.acknowledge(publish.packet_id)?;

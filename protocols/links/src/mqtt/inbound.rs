@@ -158,6 +158,7 @@ pub(super) async fn store(
                 admitted = sizes.take_while(|bytes| link.pace.admit(*bytes)).count();
                 progress_at = env.now();
             }
+
             let part = &mut batch[..admitted];
             if two_way.is_none() && part.iter().any(|arrival| arrival.contest.is_some()) {
                 two_way = Some(link.conflicts.lock().await);
@@ -166,6 +167,7 @@ pub(super) async fn store(
                 Some(state) => Box::pin(conflicts::resolve(link, contests, state, part)).await,
                 None => Ok(false),
             };
+
             // The other addresses must get a deletion even if this node fails right after
             // acknowledging the deletion.
             if matches!(resolved, Ok(true))
@@ -173,6 +175,7 @@ pub(super) async fn store(
             {
                 return failure;
             }
+
             let guard = match link.admit_appends().await {
                 Ok(guard) => guard,
                 Err(failure) => return failure,
@@ -181,6 +184,7 @@ pub(super) async fn store(
                 Ok(_) => Box::pin(append(link, guard.as_ref(), part)).await,
                 Err(error) => (0, Some(error)),
             };
+
             admitted -= done;
             for Arrival {
                 receipt, content, ..
@@ -195,6 +199,7 @@ pub(super) async fn store(
                 let _ = receipts.try_send(receipt);
                 progress_at = env.now();
             }
+
             match (error, batch.first_mut()) {
                 (Some(PublishError::Rejected(why)), Some(first)) => {
                     if let Err(failure) = reject(link, first, why) {

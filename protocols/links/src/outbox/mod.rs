@@ -143,6 +143,7 @@ impl Outbox {
                 (taken, queue.untaken_bytes > 0, ready_at)
             });
             self.emptied.notify_one();
+
             let taken = taken?;
             if !taken.is_empty() {
                 if planted::advances_early() {
@@ -150,6 +151,7 @@ impl Outbox {
                 }
                 return Ok(taken);
             }
+
             if is_paced {
                 env.timeout(ready_at.saturating_sub(now), self.filled.notified())
                     .await

@@ -354,6 +354,7 @@ impl Inbound {
         {
             self.waiting.pop_front();
             self.first_receipt += 1;
+
             if let Err(reason) = outcome
                 && !self.version.is_v5()
             {
@@ -364,6 +365,7 @@ impl Inbound {
                     V3Rejection::AckAndDrop => outcome = Ok(()),
                 }
             }
+
             let reason = outcome.err().unwrap_or(ReasonCode::SUCCESS);
             match kind {
                 PendingAckKind::AtLeastOnce => {

@@ -126,6 +126,7 @@ impl<D> Machine<D> {
         if self.closed {
             return;
         }
+
         let result = match packet {
             Packet::Publish(publish) => self.inbound.publish(&self.options, publish, effects),
             Packet::PubRel(ack) => self.inbound.pub_rel(ack.packet_id, effects),

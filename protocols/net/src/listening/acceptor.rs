@@ -79,6 +79,7 @@ impl Acceptor {
                 }
             }
         }
+
         tracing::info!(
             target: LOG_TARGET,
             listener = shared.options.name,

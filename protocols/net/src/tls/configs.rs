@@ -78,6 +78,7 @@ impl Configs {
             }
             (now_s >= validity.not_after.timestamp()).then_some(CertificateError::Expired)
         });
+
         // The provider decides about a fault, because another path may avoid an invalid CA, and
         // because the providers disagree about a certificate's last second.
         match &self.servers {

@@ -133,6 +133,7 @@ impl Tls {
             let world = env.clone();
             let loaded = env.blocking("tls-load", move || Material::load(world, files));
             let material = loaded.await.ok_or(TlsError::Stopping)??;
+
             let has_certificate = material.has_certificate();
             let shared = Arc::new(TlsShared {
                 env: env.clone(),
@@ -152,6 +153,7 @@ impl Tls {
                 file_rejected: metrics::file_rejected(),
             });
             shared.refresh(&material);
+
             let reloading = reload_while_used(
                 env.clone(),
                 Arc::downgrade(&shared),

@@ -158,6 +158,7 @@ impl Rule {
         else {
             return Some(subject.to_owned());
         };
+
         let expand = |groups: &Captures<'_>| {
             let mut name = String::new();
             for piece in replacement {
@@ -170,6 +171,7 @@ impl Rule {
             }
             name
         };
+
         // Kafka too tests the whole subject, and then replaces every match of the unanchored pattern.
         whole
             .is_match(subject)

@@ -521,12 +521,14 @@ impl Log {
             if inner.closed.swap(true, Ordering::AcqRel) {
                 return Err(LogError::Closed);
             }
+
             let mut result = Ok(());
             for shard in &inner.shards {
                 let closed = shard.close().await;
                 result = result.and(closed);
             }
             result?;
+
             let fs = inner.tools.env.fs.clone();
             let dir = inner.tools.options.dir.clone();
             let checkpoint = inner.checkpoint.clone();

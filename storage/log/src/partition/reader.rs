@@ -140,11 +140,13 @@ pub(super) async fn read_file(
         if !segment.held {
             return Err(not_held(&segment));
         }
+
         if let Some(chunk) = page_cache::read_inline(tools, &segment, &read, bound) {
             tools.metrics.read_bytes_file.inc_by(chunk.bytes as u64);
             charge_work(chunk.bytes).await;
             return Ok(chunk);
         }
+
         let files = tools.files.clone();
         let of = segment.clone();
         let result = blocking(tools, move || read_segment(&files, &of, &read, bound)).await;
@@ -159,6 +161,7 @@ pub(super) async fn read_file(
             Err(error) => {
                 // The segment may have been dropped meanwhile, which is not corruption.
                 in_range(shared, read.from)?;
+
                 // Or a compacted or rebuilt segment has replaced the segment, and the read is
                 // retried there.
                 let current = shared.segment(segment.id);

@@ -174,6 +174,7 @@ impl Files {
                 return None;
             }
         };
+
         match index_file::decode(&bytes, self.index_interval, self.expiry_ms) {
             Ok(contents) if contents.header.segment == segment.id => {
                 Some((contents.index, contents.digest))

@@ -269,6 +269,7 @@ pub(crate) fn scan(
                 break;
             }
         };
+
         let batch = match reader.batch(scan.position, &header)? {
             Ok(batch) => batch,
             Err(bad) => {
@@ -276,6 +277,7 @@ pub(crate) fn scan(
                 break;
             }
         };
+
         scan.index.push(&header, scan.position);
         scan.digest.update(batch);
         let limit = options.decompressed_bytes_max;
@@ -285,6 +287,7 @@ pub(crate) fn scan(
         {
             scan.index.aborted.push(aborted);
         }
+
         scan.position += header.size_bytes() as u64;
         scan.next = header.next_offset();
     }

@@ -46,12 +46,14 @@ impl Checker<'_> {
                 return;
             }
         };
+
         for entry in entries {
             let path = journal.join(&entry.name);
             if let Err(unknown_name) = paths::parse_ring(&entry.name) {
                 self.found(layout::other(path, unknown_name));
                 continue;
             }
+
             match read_ring(self.fs, &path) {
                 Ok(found) => {
                     for (id, (point, base)) in found.points {

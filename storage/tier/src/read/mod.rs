@@ -124,11 +124,13 @@ impl Reader {
             if read.from >= end {
                 return Ok(Chunk::empty(read.from));
             }
+
             let manifest = self.manifest(of, read.from).await?;
             let entry = manifest.at(read.from, self).await?;
             let Some(entry) = entry.filter(|entry| entry.base < end) else {
                 return Ok(Chunk::empty(end));
             };
+
             let id = manifest.partition;
             let (last, readers) = {
                 let mut streams = self.streams.lock();
@@ -138,10 +140,12 @@ impl Reader {
             let same = last.as_ref().filter(|last| last.segment == entry.id);
             let has_changed_segment = last.is_some() && same.is_none();
             let pace = Pace::of(run, has_changed_segment, self.cache.room() / readers.max(1));
+
             let segment = self.segment(&entry).await?;
             let from = read.from.max(entry.base);
             let mut cursor = Cursor::new(&self.cache, &segment, pace);
             let chunk = cursor.read(Read { from, end, ..read }).await?;
+
             let mut has_looked_beyond = same.is_some_and(|last| last.has_looked_beyond);
             if pace.ahead > 0 {
                 let (position, _) = segment.index.by_offset(from);
@@ -153,6 +157,7 @@ impl Reader {
                     self.env.spawn("tier read-ahead", ahead);
                 }
             }
+
             let stream = LastRead {
                 offsets: read.from..chunk.next,
                 bytes: chunk.bytes as u64,

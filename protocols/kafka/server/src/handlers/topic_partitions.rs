@@ -91,10 +91,12 @@ fn page<'a>(
             .with_topic_name(TopicName(text(name)))
             .with_partition_index(i32::try_from(index).unwrap_or(i32::MAX))
     };
+
     for name in names {
         if left == 0 {
             return response.with_next_cursor(Some(next(name, 0)));
         }
+
         let operations = call.authorized_operations(Resource::Topic(name));
         let Some(topic) = image.topic(name) else {
             let code = if is_legal_topic_name(name) {
@@ -106,12 +108,14 @@ fn page<'a>(
             response.topics.push(absent);
             continue;
         };
+
         let start = if name == cursor_topic {
             cursor_index
         } else {
             0
         };
         let end = topic.partitions.len().min(start.saturating_add(left));
+
         let partitions = (start..end).filter_map(|index| partition(call, image, topic, index));
         let described = ResponseTopic::default()
             .with_name(Some(TopicName(text(name))))
@@ -121,6 +125,7 @@ fn page<'a>(
             .with_topic_authorized_operations(operations);
         left -= described.partitions.len();
         response.topics.push(described);
+
         if end < topic.partitions.len() {
             return response.with_next_cursor(Some(next(name, end)));
         }

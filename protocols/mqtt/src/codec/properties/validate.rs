@@ -104,6 +104,7 @@ fn check_value(property: Property<'_>) -> Result<(), DecodeError> {
             Err(DecodeError::protocol(what))
         }
     };
+
     match property.value {
         Value::Byte(value) => protocol(value <= 1, "property value must be 0 or 1"),
         Value::U16(value) => match property.id {

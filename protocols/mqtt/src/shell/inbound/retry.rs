@@ -84,6 +84,7 @@ impl<'s> Inbound<'s> {
                 self.retry_state = RetryState::Flowing;
                 return None;
             };
+
             match self.retry_state {
                 RetryState::Flowing => {
                     let result = self.poll_status(0, task)?;
@@ -114,6 +115,7 @@ impl<'s> Inbound<'s> {
                         };
                         self.retry = Some(retry);
                     }
+
                     if let Some(retry) = &mut self.retry {
                         let Poll::Ready(result) = retry.as_mut().poll(task) else {
                             return None;
@@ -121,6 +123,7 @@ impl<'s> Inbound<'s> {
                         oldest.status = Status::Done(result);
                         self.retry = None;
                     }
+
                     let result = oldest.status.poll(task)?;
                     self.retry_state = RetryState::Settled {
                         is_overtaken,

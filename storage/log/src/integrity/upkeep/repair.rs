@@ -64,6 +64,7 @@ impl Log {
             if !shared.keeps_parity() {
                 continue;
             }
+
             let without: Vec<Arc<Segment>> = {
                 let chain = shared.chain.read();
                 let is_without = |segment: &&Arc<Segment>| {
@@ -76,6 +77,7 @@ impl Log {
                 if !self.is_open() {
                     return made;
                 }
+
                 let mut made_it = make(tools, &segment).await;
                 // The parity is stored in the index file, so that file must be valid.
                 let lacks_index =
@@ -83,6 +85,7 @@ impl Log {
                 if lacks_index && partition.rebuild_index(&segment).await {
                     made_it = make(tools, &segment).await;
                 }
+
                 match made_it {
                     Ok(is_new) => made += usize::from(is_new),
                     Err(_) if !self.is_open() || segment.is_dropped() => {}

@@ -332,6 +332,7 @@ impl Dumper<'_> {
             limit,
             entries: sealed.map_or(&[], |contents| contents.index.entries()),
         };
+
         let mut walk = Walk::new(file, expected);
         loop {
             let step = match walk.step() {

@@ -183,11 +183,13 @@ pub(crate) async fn leave(call: &Call<'_>, request: LeaveGroupRequest) -> LeaveG
             reason: None,
         }]
     };
+
     let result = call
         .broker()
         .groups()
         .leave(call.caller, &request.group_id, members)
         .await;
+
     let response = LeaveGroupResponse::default();
     match result {
         Err(code) => response.with_error_code(call.code_for(&request.group_id, code)),

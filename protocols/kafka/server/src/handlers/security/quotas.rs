@@ -69,6 +69,7 @@ fn filter(components: &[ComponentData]) -> Result<Filter<'_>, TopicError> {
                 ..unknown_type(kind)
             });
         }
+
         let name = match (component.match_type, &component._match) {
             (MATCH_EXACT, Some(name)) => Some(EntityName::Named(owned(name))),
             (MATCH_DEFAULT, None) => Some(EntityName::Default),
@@ -82,6 +83,7 @@ fn filter(components: &[ComponentData]) -> Result<Filter<'_>, TopicError> {
             return Err(repeated_type(kind));
         }
     }
+
     if filter.contains_key(IP) && filter.len() > 1 {
         return Err(invalid("ip cannot be combined with user or client-id"));
     }

@@ -40,6 +40,7 @@ pub(crate) async fn describe(
             Ok(found) => found,
             Err(code) => return state.with_error_code(call.code_for(id, code)),
         };
+
         let topics = found.topics.into_iter();
         let topics = topics
             .filter(|(name, _)| call.allows(Operation::Describe, Resource::Topic(name)))
