@@ -109,8 +109,10 @@ impl Entrypoint {
         if serve.data_dir.is_some() {
             return;
         }
-        let mut settings = arguments::settings(&serve.set).into_iter();
-        if let Some((_, named)) = settings.rfind(|(key, _)| key == "data.dir") {
+        let data_dir_setting = arguments::settings(&serve.set)
+            .into_iter()
+            .rfind(|(key, _)| key == "data.dir");
+        if let Some((_, named)) = data_dir_setting {
             // A node that has run with this flag in the image's directory must not start empty.
             if !self.data_dir.join("lock").exists() || Path::new(&named) == self.data_dir {
                 return;

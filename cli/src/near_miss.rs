@@ -47,8 +47,10 @@ pub(crate) fn with_tips(
             path = format!("{path} {}", command.get_name());
         }
     }
-    let tips = meant(parent, &path, word).into_iter();
-    let tips: Vec<StyledStr> = tips.map(|line| format!("try `{line}`").into()).collect();
+    let tips: Vec<StyledStr> = meant(parent, &path, word)
+        .into_iter()
+        .map(|line| format!("try `{line}`").into())
+        .collect();
     if !tips.is_empty() {
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));

@@ -32,8 +32,10 @@ fn unsigned(text: &str) -> &str {
 
 /// Formats a size in the largest binary unit that the size reaches, such as `30.9KiB`.
 pub(crate) fn readable_size(bytes: u64) -> String {
-    let mut units = [(40_u32, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")].into_iter();
-    match units.find(|(shift, _)| bytes >= 1_u64 << *shift) {
+    let largest_unit = [(40_u32, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")]
+        .into_iter()
+        .find(|(shift, _)| bytes >= 1_u64 << *shift);
+    match largest_unit {
         Some((shift, unit)) => format!("{:.1}{unit}", bytes as f64 / (1_u64 << shift) as f64),
         None => format!("{bytes}B"),
     }

@@ -33,11 +33,11 @@ impl Config {
     /// The URL is invalid, or S3 credentials are missing. The message omits the URL, which may hold
     /// a secret.
     pub fn with_backup_store(&self, url: Option<&str>) -> Result<Self, &'static str> {
-        let url = url.map_or_else(
+        let given = url.map_or_else(
             || Some(self.backup.url.clone()),
             <TierUrl as Setting>::parse,
         );
-        let url = url.filter(|url| *url != TierUrl::Default).ok_or(
+        let url = given.filter(|url| *url != TierUrl::Default).ok_or(
             "the store of backups must be file:///DIRECTORY, s3://BUCKET or s3://BUCKET/PREFIX",
         )?;
         let lacks_keys = self.tier.s3_credentials == S3Credentials::Static

@@ -50,8 +50,9 @@ impl Assignor {
 
     /// Returns the assignor called `name`, if any.
     pub fn from_name(name: &str) -> Option<Self> {
-        let mut all = [Self::Uniform, Self::Range].into_iter();
-        all.find(|assignor| assignor.name() == name)
+        [Self::Uniform, Self::Range]
+            .into_iter()
+            .find(|assignor| assignor.name() == name)
     }
 }
 

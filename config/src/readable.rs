@@ -72,8 +72,9 @@ pub fn readable_value(key: &str, value: &str) -> Option<String> {
         Unit::Time(ms) => (number.checked_mul(ms)?, DURATIONS.as_slice()),
         _ => (number, SIZES.as_slice()),
     };
-    let mut units = units.iter();
-    let (factor, name) = units.find(|(factor, _)| number > 0 && number % factor == 0)?;
+    let (factor, name) = units
+        .iter()
+        .find(|(factor, _)| number > 0 && number % factor == 0)?;
     Some(format!("{}{name}", number / factor))
 }
 

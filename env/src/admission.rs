@@ -175,8 +175,9 @@ impl<T> AdmissionQueue<T> {
         if (self.turns + 1).is_multiple_of(ADMIN_TURN) {
             shares.reverse();
         }
-        let mut shares = shares.into_iter();
-        let number = shares.find_map(|share| share.pop(&self.load, now))?;
+        let number = shares
+            .into_iter()
+            .find_map(|share| share.pop(&self.load, now))?;
         self.turns += 1;
         self.entries.remove(&number)
     }

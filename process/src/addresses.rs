@@ -104,7 +104,8 @@ impl ClientAddresses {
 
     /// The listeners of `kafka.listeners`.
     pub fn named(&self) -> impl Iterator<Item = &KafkaAddress> {
-        let kafka = self.kafka.iter();
-        kafka.filter(|kafka| kafka.listener != KAFKA_LISTENER)
+        self.kafka
+            .iter()
+            .filter(|kafka| kafka.listener != KAFKA_LISTENER)
     }
 }

@@ -12,8 +12,13 @@ use super::{
 
 pub(super) fn list(call: &Call) -> Reply {
     let now_ms = call.admin().node()?.core.env.wall_ms();
-    let bans = call.security()?.bans().list().into_iter();
-    let bans: Vec<_> = bans.map(|ban| shown(ban, now_ms)).collect();
+    let bans: Vec<_> = call
+        .security()?
+        .bans()
+        .list()
+        .into_iter()
+        .map(|ban| shown(ban, now_ms))
+        .collect();
     Ok(as_json(&bans))
 }
 

@@ -70,8 +70,10 @@ fn partitions(count: u64, severity: Severity, state: &str) -> Option<Attention> 
 fn with_single_copy(image: &Image) -> u64 {
     let is_sound = |copy: &&Complete| !copy.corrupt && image.is_current(copy.member());
     let exposed = image.partitions().filter(|(_, topic, record)| {
-        let segments = record.segments.iter();
-        let mut local = segments.filter(|segment| !record.is_tiered(segment));
+        let mut local = record
+            .segments
+            .iter()
+            .filter(|segment| !record.is_tiered(segment));
         record.replication_factor(topic) > 1
             && local.any(|segment| segment.complete.iter().filter(is_sound).count() == 1)
     });

@@ -69,8 +69,12 @@ fn links(call: &Call) -> Result<Links, Rejection> {
 
 pub(super) async fn list(call: Call) -> Reply {
     let links = links(&call)?;
-    let all = links.list().await.into_iter();
-    let shown: Vec<_> = all.map(|link| links.shown_to(&call.caller, link)).collect();
+    let shown: Vec<_> = links
+        .list()
+        .await
+        .into_iter()
+        .map(|link| links.shown_to(&call.caller, link))
+        .collect();
     Ok(as_json(&shown))
 }
 

@@ -32,8 +32,10 @@ pub(super) async fn set(mut call: Call) -> Reply {
     if body.quotas.is_empty() {
         return Err(Rejection::Invalid("no quota to set".to_owned()));
     }
-    let values = body.quotas.into_iter();
-    let changes = values.map(|(key, value)| change(&entity, key, Some(value)));
+    let changes = body
+        .quotas
+        .into_iter()
+        .map(|(key, value)| change(&entity, key, Some(value)));
     quotas.alter(&call.caller, changes.collect()).await?;
     Ok(shown(&quotas, &entity))
 }

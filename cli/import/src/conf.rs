@@ -74,8 +74,8 @@ impl Conf {
 
     /// Returns the lines of the named options, without marking any line as carried over.
     pub(super) fn all(&self, names: &[&str]) -> Vec<&Line> {
-        let lines = self.lines.iter();
-        lines
+        self.lines
+            .iter()
             .filter(|line| names.contains(&line.text.name.as_str()))
             .collect()
     }

@@ -254,8 +254,8 @@ fn create(path: &Path, mode: u32, content: &[u8]) -> Result<(), Failure> {
 fn at<E: Display>(path: &Path) -> impl FnOnce(E) -> Failure {
     move |error| {
         let error = error.to_string();
-        let lines = error.lines();
-        let lines: Vec<_> = lines
+        let lines: Vec<_> = error
+            .lines()
             .map(|line| format!("{}: {line}", path.display()))
             .collect();
         Failure(lines.join("\n"))

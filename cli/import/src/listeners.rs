@@ -130,8 +130,8 @@ impl<'a> Listener<'a> {
         let anonymous = flag(
             conf.take_of(number, "listener_allow_anonymous")
                 .or(anonymous),
-        )?;
-        let anonymous = anonymous.unwrap_or(line.is_none() && !source.has_passwords);
+        )?
+        .unwrap_or(line.is_none() && !source.has_passwords);
         let ids_are_users = flag(conf.take_of(number, "use_username_as_clientid"))? == Some(true);
 
         let mut listener = Self {
@@ -150,8 +150,10 @@ impl<'a> Listener<'a> {
 
     /// Returns the listener's last line of an option, without marking it as carried over.
     fn last(&self, name: &str) -> Option<&'a Line> {
-        let mut lines = self.conf.all(&[name]).into_iter();
-        lines.rfind(|line| line.listener == self.number)
+        self.conf
+            .all(&[name])
+            .into_iter()
+            .rfind(|line| line.listener == self.number)
     }
 
     fn has(&self, name: &str) -> bool {

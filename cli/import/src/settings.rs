@@ -218,8 +218,9 @@ impl Settings {
     pub(super) fn toml(&self) -> String {
         let head = "# Imported from Mosquitto. `mainstem config show --config THIS_FILE` prints every key.\n";
         // JSON strings, numbers and booleans are also valid TOML.
-        let lines = self.keys.iter();
-        let lines: Vec<_> = lines
+        let lines: Vec<_> = self
+            .keys
+            .iter()
             .map(|(key, value)| format!("{key} = {value}\n"))
             .collect();
         format!("{head}\n{}", lines.concat())

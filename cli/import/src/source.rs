@@ -165,15 +165,19 @@ impl MosquittoData {
     /// Whether the import will publish an unreleased QoS 2 message, which then joins the backlog
     /// like any new message.
     pub(super) fn has_unreleased(&self) -> bool {
-        let sessions = self.database.sessions.values();
-        let mut exchanges = sessions.flat_map(|session| &session.exchanges);
-        exchanges.any(|exchange| exchange.stage == Stage::Inbound)
+        self.database
+            .sessions
+            .values()
+            .flat_map(|session| &session.exchanges)
+            .any(|exchange| exchange.stage == Stage::Inbound)
     }
 
     fn note(&mut self, path: &Path, notes: impl IntoIterator<Item = impl Display>) {
-        let notes = notes.into_iter();
-        self.notes
-            .extend(notes.map(|note| format!("{}: {note}", path.display())));
+        self.notes.extend(
+            notes
+                .into_iter()
+                .map(|note| format!("{}: {note}", path.display())),
+        );
     }
 
     fn read_passwords(&mut self, path: &Path) -> Result<(), Failure> {

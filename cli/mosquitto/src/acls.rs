@@ -211,8 +211,11 @@ impl<'a> Parser<'a> {
         // Mosquitto checks a user's own lines first. In Mainstem a Deny wins by default, which
         // grants less.
         for (line, denied) in self.pattern_denies {
-            let mut allows = self.topic_allows.iter();
-            if let Some((allow, _)) = allows.find(|(_, allowed)| may_overlap(allowed, denied)) {
+            let overridden = self
+                .topic_allows
+                .iter()
+                .find(|(_, allowed)| may_overlap(allowed, denied));
+            if let Some((allow, _)) = overridden {
                 let text = format!(
                     "this deny overrides `topic` lines such as line {allow}; in Mosquitto they win, \
                      as they do here with mqtt.allow.user.exception=true"

@@ -340,14 +340,15 @@ impl File {
 
     /// Returns the rules that allow a part of what `deny` denies.
     fn contradicting<'a>(&'a self, deny: &'a Rule) -> impl Iterator<Item = (&'a Role, &'a Rule)> {
-        let roles = self.roles.iter();
-        let rules = roles.flat_map(|role| role.acls.iter().map(move |rule| (role, rule)));
-        rules.filter(move |(_, rule)| {
-            let both_subscribe = rule.acltype.is_subscribe() && deny.acltype.is_subscribe();
-            rule.allow
-                && (rule.acltype == deny.acltype || both_subscribe)
-                && may_overlap(&rule.topic, &deny.topic)
-        })
+        self.roles
+            .iter()
+            .flat_map(|role| role.acls.iter().map(move |rule| (role, rule)))
+            .filter(move |(_, rule)| {
+                let both_subscribe = rule.acltype.is_subscribe() && deny.acltype.is_subscribe();
+                rule.allow
+                    && (rule.acltype == deny.acltype || both_subscribe)
+                    && may_overlap(&rule.topic, &deny.topic)
+            })
     }
 }
 

@@ -184,15 +184,20 @@ fn add(
 fn remove(options: &ConnectionOptions, acls: &[Acl]) -> Result<ExitCode, CommandError> {
     let removed: RulesRemoved = Client::new(options)?.post("/acls/remove", &body(acls))?;
     for operation in acls.iter().map(|acl| acl.operation.name()) {
-        let mut rules = removed.removed.iter();
-        if !rules.any(|rule| rule.operation == operation) {
+        if !removed
+            .removed
+            .iter()
+            .any(|rule| rule.operation == operation)
+        {
             output::warn(&format!("there was no such ACL for {operation}"));
         }
     }
     output::show(options, &removed, |removed| {
-        let rules = removed.removed.iter();
-        let lines = rules.map(|rule| format!("removed {}", line(rule)));
-        lines.collect()
+        removed
+            .removed
+            .iter()
+            .map(|rule| format!("removed {}", line(rule)))
+            .collect()
     })
 }
 
@@ -244,8 +249,9 @@ pub(super) fn line(rule: &Rule) -> String {
         ("pattern", &rule.pattern),
         ("host", &rule.host),
     ];
-    let pairs = pairs.map(|(name, value)| format!("{name}={}", escape::value(value)));
-    pairs.join(" ")
+    pairs
+        .map(|(name, value)| format!("{name}={}", escape::value(value)))
+        .join(" ")
 }
 
 // === impl AclAction ===
@@ -339,8 +345,9 @@ impl ResourceArguments {
             (ResourceType::Group, &self.group),
             (ResourceType::TransactionalId, &self.transactional_id),
         ];
-        let mut named = named.into_iter();
-        let given = named.find_map(|(resource, name)| Some((resource, name.clone()?)));
+        let given = named
+            .into_iter()
+            .find_map(|(resource, name)| Some((resource, name.clone()?)));
         // clap has checked that exactly one is given.
         debug_assert_eq!(given.is_none(), self.cluster || self.metrics);
         let name = if self.metrics {

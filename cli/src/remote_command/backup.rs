@@ -160,12 +160,12 @@ impl Summary {
     fn show(&self, options: &ConnectionOptions, verb: &str) -> Result<ExitCode, CommandError> {
         let [users, offsets, sessions, retained] =
             Store::ALL.map(|store| self.counts.get(&store).copied().unwrap_or(0));
-        let optional = [
+        let optional_stores = [
             (Store::Delayed, "delayed"),
             (Store::Shares, "shares"),
             (Store::SetAside, "set_aside"),
         ];
-        let optional = optional
+        let optional = optional_stores
             .map(|(store, name)| {
                 let count = self.counts.get(&store);
                 count.map_or_else(String::new, |count| format!(" {name}={count}"))
@@ -308,8 +308,9 @@ fn check_is_no_subcommand(path: &Path) -> Result<(), CommandError> {
     let name = path.to_string_lossy();
     let is_near = |word: &&str| {
         let is_scrambled = sorted_letters(&name) == sorted_letters(word);
-        let mut synonyms = SYNONYMS.into_iter();
-        let is_synonym = synonyms.any(|(typed, meant)| typed == name && meant == *word);
+        let is_synonym = SYNONYMS
+            .into_iter()
+            .any(|(typed, meant)| typed == name && meant == *word);
         edit_distance(&name, word) <= 1 || is_scrambled || is_synonym
     };
     match ["list", "status", "verify"].into_iter().find(is_near) {

@@ -37,8 +37,11 @@ pub(super) struct Client {
 
 /// Whether requests to `server` leave this machine in clear text.
 fn is_exposed(server: &Server) -> bool {
-    let mut addresses = server.addresses.iter();
-    server.tls.is_none() && addresses.any(|one| !one.ip().to_canonical().is_loopback())
+    server.tls.is_none()
+        && server
+            .addresses
+            .iter()
+            .any(|one| !one.ip().to_canonical().is_loopback())
 }
 
 // === impl Client ===
@@ -51,8 +54,8 @@ impl Client {
     pub(super) fn of(mut target: ConnectionTarget) -> Result<Self, CommandError> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
-            .build();
-        let runtime = runtime.map_err(CommandError::Runtime)?;
+            .build()
+            .map_err(CommandError::Runtime)?;
         target.server = runtime.block_on(called_node::choose(&target.server, &target.alternatives));
         let client = Self {
             runtime,
@@ -247,8 +250,13 @@ impl Client {
     }
 
     pub(super) fn node(&self) -> String {
-        let addresses = self.target.server.addresses.iter();
-        let addresses: Vec<_> = addresses.map(ToString::to_string).collect();
+        let addresses: Vec<_> = self
+            .target
+            .server
+            .addresses
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         addresses.join(",")
     }
 

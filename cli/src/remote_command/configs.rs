@@ -74,8 +74,10 @@ fn add_group_units(options: &ConnectionOptions, configs: &mut [Config]) {
     if output::has_tables() && !options.json {
         for config in configs {
             let key = format!("group.{}", config.name);
-            let value = config.value.as_deref();
-            config.display = value.and_then(|value| readable_value(&key, value));
+            config.display = config
+                .value
+                .as_deref()
+                .and_then(|value| readable_value(&key, value));
         }
     }
 }
@@ -85,8 +87,10 @@ fn names(configs: &[Config]) -> Vec<String> {
 }
 
 fn broker_names() -> Vec<String> {
-    let keys = broker_keys().iter();
-    keys.map(|key| key.name.to_owned()).collect()
+    broker_keys()
+        .iter()
+        .map(|key| key.name.to_owned())
+        .collect()
 }
 
 /// Prints the new values, and warns about records that the change deletes and about retentions that

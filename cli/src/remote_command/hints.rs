@@ -284,9 +284,13 @@ impl Listing {
         let mut query = json!({ "limit": limit.to_string() });
         query[self.search] = json!(text);
         let page: Value = client.query(self.path, &query).ok()?;
-        let items = page[self.items].as_array()?.iter();
-        let names = items.filter_map(|item| item[self.name].as_str());
-        Some((names.map(str::to_owned).collect(), !page["next"].is_null()))
+        let names = page[self.items]
+            .as_array()?
+            .iter()
+            .filter_map(|item| item[self.name].as_str())
+            .map(str::to_owned)
+            .collect();
+        Some((names, !page["next"].is_null()))
     }
 }
 

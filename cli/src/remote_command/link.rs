@@ -328,8 +328,12 @@ fn skip_loss(link: &LinkInfo, skip: &SkipLink) -> String {
         return format!("Link {name} will never copy {record}.");
     };
 
-    let mut held = link.status.set_aside_topics.iter();
-    let messages = match held.find(|held| held.topic == *topic) {
+    let held = link
+        .status
+        .set_aside_topics
+        .iter()
+        .find(|held| held.topic == *topic);
+    let messages = match held {
         _ if !skip.all => "the first set-aside message".to_owned(),
         Some(held) => output::counted(held.messages, "set-aside message"),
         None => "all set-aside messages".to_owned(),

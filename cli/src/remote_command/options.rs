@@ -192,9 +192,10 @@ impl ConnectionOptions {
     /// Loads the configuration file that the options, the environment or a profile name, and
     /// returns the file's path too.
     pub(super) fn node_config(&self) -> Result<(PathBuf, Config), CommandError> {
-        let file = self.completed()?.config;
-        let file =
-            file.ok_or_else(|| usage("give --config with the file that `mainstem init` created"))?;
+        let file = self
+            .completed()?
+            .config
+            .ok_or_else(|| usage("give --config with the file that `mainstem init` created"))?;
         let config = load_config(&file)?;
         Ok((file, config))
     }
@@ -430,8 +431,10 @@ impl AdminAddress {
     fn parse_stored(list: &str) -> Result<Vec<Self>, AddressError> {
         let parsed: Vec<_> = list.split(',').map(Self::parse).collect();
         let has_usable = parsed.iter().any(Result::is_ok);
-        let parsed = parsed.into_iter();
-        parsed.filter(|one| one.is_ok() || !has_usable).collect()
+        parsed
+            .into_iter()
+            .filter(|one| one.is_ok() || !has_usable)
+            .collect()
     }
 
     /// Formats the address for [`Self::parse`]. A host name is kept, so that each command resolves

@@ -89,8 +89,9 @@ fn calendar_ms(text: &str) -> Option<i64> {
     if let Ok(time) = DateTime::parse_from_str(&text, "%Y-%m-%dT%H:%M%#z") {
         return Some(time.timestamp_millis());
     }
-    let mut forms = ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%dT%H:%M"].into_iter();
-    let local = forms.find_map(|form| NaiveDateTime::parse_from_str(&text, form).ok())?;
+    let local = ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%dT%H:%M"]
+        .into_iter()
+        .find_map(|form| NaiveDateTime::parse_from_str(&text, form).ok())?;
     Some(local.and_local_timezone(Local).single()?.timestamp_millis())
 }
 

@@ -86,12 +86,11 @@ fn parse_name(text: &str) -> Result<String, String> {
 
 /// Returns the path of the profiles file.
 fn location() -> Result<PathBuf, CommandError> {
-    let directory = variable("XDG_CONFIG_HOME").map(PathBuf::from);
-    let directory =
-        directory.or_else(|| variable(HOME).map(|home| Path::new(&home).join(".config")));
-    let homeless = || CommandError::Usage("profiles need HOME or XDG_CONFIG_HOME".to_owned());
-    let file = directory.map(|directory| directory.join("mainstem/profiles.json"));
-    file.ok_or_else(homeless)
+    let directory = variable("XDG_CONFIG_HOME")
+        .map(PathBuf::from)
+        .or_else(|| variable(HOME).map(|home| Path::new(&home).join(".config")))
+        .ok_or_else(|| CommandError::Usage("profiles need HOME or XDG_CONFIG_HOME".to_owned()))?;
+    Ok(directory.join("mainstem/profiles.json"))
 }
 
 pub(super) fn named(name: &str) -> Result<Profile, CommandError> {
@@ -105,8 +104,10 @@ pub(super) fn chosen() -> Result<Option<Profile>, CommandError> {
         return Ok(None);
     };
     let all = Profiles::read(&file)?;
-    let name = all.default.as_deref();
-    name.map(|name| all.get(name).cloned()).transpose()
+    all.default
+        .as_deref()
+        .map(|name| all.get(name).cloned())
+        .transpose()
 }
 
 /// Warns, once in a process, if one of `variables` takes the place of the default profile. The

@@ -105,9 +105,11 @@ fn listeners(config: &Config) -> Vec<Listener> {
 
 /// Returns the keys of the listeners that are on loopback.
 pub(crate) fn loopback_listeners(config: &Config) -> Vec<&'static str> {
-    let all = listeners(config).into_iter();
-    let local = all.filter(|one| is_loopback(&one.address));
-    local.map(|one| one.key).collect()
+    listeners(config)
+        .into_iter()
+        .filter(|one| is_loopback(&one.address))
+        .map(|one| one.key)
+        .collect()
 }
 
 /// Checks that no unprotected listener is reachable from other machines, and that no two listeners
@@ -326,10 +328,9 @@ fn group_bounds(config: &Config) -> Vec<(&'static str, i128, &'static str, i128)
     ];
 
     let value = |key: &str| config.value_of(key)?.parse::<i128>().ok();
-    let pairs = chains
+    chains
         .into_iter()
-        .flat_map(|keys| keys.iter().zip(keys.iter().skip(1)));
-    pairs
+        .flat_map(|keys| keys.iter().zip(keys.iter().skip(1)))
         .filter_map(|(&key, &other)| Some((key, value(key)?, other, value(other)?)))
         .collect()
 }

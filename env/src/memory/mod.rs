@@ -282,8 +282,10 @@ impl MemoryShare {
 
     #[inline]
     fn has_waiters(&self) -> bool {
-        let mut lanes = self.account().waiting.iter();
-        lanes.any(|waiting| waiting.load(SeqCst) > 0)
+        self.account()
+            .waiting
+            .iter()
+            .any(|waiting| waiting.load(SeqCst) > 0)
     }
 
     /// Counts `bytes` as used if they are free and nobody has a better claim to them.

@@ -287,7 +287,7 @@ impl Worker {
             }
             drop(local);
 
-            if let Some(driver) = state.driver.take_if(|_| !is_surplus) {
+            if !is_surplus && let Some(driver) = state.driver.take() {
                 drop(state);
                 let began = self.pool.now();
                 driver.block_on(poll_fn(|context| self.poll_queues(context)));
@@ -308,8 +308,10 @@ impl Worker {
             state.active -= 1;
             state.sleepers.push(self.clone());
             self.woken.wait_while(&mut state, |state| {
-                let mut sleepers = state.sleepers.iter();
-                sleepers.any(|sleeper| Arc::ptr_eq(sleeper, self))
+                state
+                    .sleepers
+                    .iter()
+                    .any(|sleeper| Arc::ptr_eq(sleeper, self))
             });
         }
     }

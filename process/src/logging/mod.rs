@@ -138,8 +138,7 @@ fn filter_of(level: &str) -> Result<EnvFilter, String> {
     // service logs the real failures. An operator who wants openraft's lines must name openraft in
     // the filter. Audit events are written at every level.
     let resolve = |directive: &str| {
-        let mut aliases = ALIASES.iter();
-        aliases.find_map(|(alias, path)| {
+        ALIASES.iter().find_map(|(alias, path)| {
             Some(format!("{path}{},", directive.trim().strip_prefix(alias)?))
         })
     };

@@ -183,8 +183,10 @@ impl Feeds {
     /// Returns the known unread offsets of each of the link's topics.
     pub(crate) fn backlogs(&self) -> BTreeMap<TopicId, Backlog> {
         let state = self.state.lock();
-        let image = state.image.as_ref();
-        image.map_or_else(BTreeMap::new, |image| state.backlogs(image, &state.feeds))
+        state
+            .image
+            .as_ref()
+            .map_or_else(BTreeMap::new, |image| state.backlogs(image, &state.feeds))
     }
 
     /// The offsets that are not read yet; `None` if the end of a partition is not known.
@@ -201,8 +203,9 @@ impl Feeds {
     /// Returns the committed end of each of the link's partitions that can be read.
     pub(crate) fn ends(&self) -> BTreeMap<PartitionId, Offset> {
         let state = self.state.lock();
-        let feeds = state.feeds.iter();
-        feeds
+        state
+            .feeds
+            .iter()
             .filter_map(|(id, feed)| Some((*id, feed.committed_end()?)))
             .collect()
     }

@@ -152,7 +152,9 @@ pub fn check_loops<'a>(
 /// Returns the local topics that `sender` sends and `receiver` brings back endlessly. A Kafka topic
 /// behaves as a filter of one level.
 fn circle(sender: &LinkSpec, receiver: &LinkSpec) -> Option<String> {
-    let mut pairs = (sender.out.iter())
+    let mut pairs = sender
+        .out
+        .iter()
         .flat_map(|out| receiver.inbound.iter().map(move |inbound| (out, inbound)));
     pairs.find_map(|(out, inbound)| {
         let sent = format!("{}{out}", sender.local_prefix);

@@ -161,8 +161,11 @@ impl Selection {
             view.may_read(None).map_err(Failure::blocked)?;
         }
         let rights = self.node.rights(&self.caller);
-        let mut topics = self.topics.iter();
-        match topics.find(|name| !rights.allows(Operation::Read, Resource::Topic(name))) {
+        let denied = self
+            .topics
+            .iter()
+            .find(|name| !rights.allows(Operation::Read, Resource::Topic(name)));
+        match denied {
             Some(name) => Err(Failure::blocked(format!(
                 "the local {} is not allowed to read the topic {name}",
                 self.caller.principal
@@ -192,8 +195,9 @@ impl Selection {
 
     /// Whether a local MQTT topic matches `--in`.
     pub(crate) fn receives(&self, name: &str) -> bool {
-        let mut filters = self.inbound.iter();
-        filters.any(|filter| mainstem_broker_mapping::topic::matches(filter, name))
+        self.inbound
+            .iter()
+            .any(|filter| mainstem_broker_mapping::topic::matches(filter, name))
     }
 
     /// Whether every message to a local MQTT topic counts as retained, with or without RETAIN.

@@ -225,8 +225,10 @@ pub fn validate(name: &str, spec: &LinkSpec) -> Result<(), String> {
 
     let out = prefixed(&spec.local_prefix, &spec.out);
     let overlaps = mainstem_broker_mapping::filter::overlaps;
-    let mut live = prefixed(&spec.local_prefix, &spec.live).into_iter();
-    match live.find(|live| !out.iter().any(|out| overlaps(out, live))) {
+    let unmatched = prefixed(&spec.local_prefix, &spec.live)
+        .into_iter()
+        .find(|live| !out.iter().any(|out| overlaps(out, live)));
+    match unmatched {
         Some(live) => Err(format!("--live: {live:?} matches no topic of --out")),
         None => Ok(()),
     }

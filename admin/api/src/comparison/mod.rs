@@ -128,8 +128,12 @@ async fn watch(env: Env, admin: Weak<Admin>, gauge: IntGaugeVec) {
         }
         let mut found = BTreeSet::new();
         if here.metadata.status().leader == Some(here.core.node_id()) {
-            let differences = differences(here).await.into_iter();
-            found.extend(differences.map(|one| [one.node.to_string(), one.setting]));
+            found.extend(
+                differences(here)
+                    .await
+                    .into_iter()
+                    .map(|one| [one.node.to_string(), one.setting]),
+            );
         }
         for labels in shown.difference(&found) {
             // The series exists, because an earlier round has set it.

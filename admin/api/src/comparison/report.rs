@@ -50,8 +50,9 @@ pub(crate) struct Difference {
 /// Returns a setting's value in force. For a file, that is a fingerprint of the loaded contents.
 fn value_in_force(node: &Started, setting: &ComparedSetting) -> Vec<u8> {
     let tls_file = |role| {
-        let mut all = node.tls.iter();
-        all.find_map(|tls| tls.file_fingerprint(role, Path::new(&setting.value)))
+        node.tls
+            .iter()
+            .find_map(|tls| tls.file_fingerprint(role, Path::new(&setting.value)))
     };
     let security = node.security.as_ref();
     let fingerprint = match setting.key {
@@ -146,8 +147,11 @@ impl Report {
             }
         }
 
-        let protocols = config.protocols_that_need_login().into_iter();
-        report.needs_login = protocols.map(str::to_owned).collect();
+        report.needs_login = config
+            .protocols_that_need_login()
+            .into_iter()
+            .map(str::to_owned)
+            .collect();
         report
     }
 

@@ -73,8 +73,14 @@ impl From<RouteInfo> for MqttRoute {
 }
 
 pub(crate) fn list(call: &Call) -> Reply {
-    let routes = call.mqtt()?.routes().list().into_iter();
-    Ok(as_json(&routes.map(MqttRoute::from).collect::<Vec<_>>()))
+    let routes: Vec<_> = call
+        .mqtt()?
+        .routes()
+        .list()
+        .into_iter()
+        .map(MqttRoute::from)
+        .collect();
+    Ok(as_json(&routes))
 }
 
 pub(crate) fn test(call: &Call) -> Reply {

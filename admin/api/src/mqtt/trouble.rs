@@ -21,11 +21,13 @@ struct TroubledQuery {
 }
 
 fn trouble_named(name: &str) -> Result<DeviceState, Error> {
-    let mut states = DeviceState::ALL_TROUBLES.into_iter();
-    states.find(|state| state.name() == name).ok_or_else(|| {
-        let names = DeviceState::ALL_TROUBLES.map(DeviceState::name).join(", ");
-        Error::Invalid(format!("the state must be one of {names}"))
-    })
+    DeviceState::ALL_TROUBLES
+        .into_iter()
+        .find(|state| state.name() == name)
+        .ok_or_else(|| {
+            let names = DeviceState::ALL_TROUBLES.map(DeviceState::name).join(", ");
+            Error::Invalid(format!("the state must be one of {names}"))
+        })
 }
 
 pub(crate) async fn list(mut call: Call) -> Reply {

@@ -59,9 +59,11 @@ pub(crate) struct RenewArguments {
 
 /// Returns the encoded host names and addresses of a certificate.
 fn alternative_names<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a [u8]> {
-    let mut extensions = certificate.extensions().iter();
-    let names = extensions.find(|extension| extension.oid == OID_X509_EXT_SUBJECT_ALT_NAME);
-    names.map(|extension| extension.value)
+    certificate
+        .extensions()
+        .iter()
+        .find(|extension| extension.oid == OID_X509_EXT_SUBJECT_ALT_NAME)
+        .map(|extension| extension.value)
 }
 
 fn address(name: &GeneralName<'_>) -> Option<IpAddr> {

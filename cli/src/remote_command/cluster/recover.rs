@@ -122,8 +122,7 @@ impl Report {
 
 impl RecoverArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime
+        let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(CommandError::Runtime)?;

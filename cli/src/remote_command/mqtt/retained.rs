@@ -114,8 +114,12 @@ fn message_lines(message: &Message) -> Vec<String> {
     ];
     lines.extend(optional.into_iter().flatten());
 
-    let user = properties.user_properties.iter();
-    lines.extend(user.map(|(name, value)| pair("user_property", &format!("{name}:{value}"))));
+    lines.extend(
+        properties
+            .user_properties
+            .iter()
+            .map(|(name, value)| pair("user_property", &format!("{name}:{value}"))),
+    );
     lines.push(binary("payload", &message.payload));
     lines
 }

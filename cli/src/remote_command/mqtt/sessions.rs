@@ -186,8 +186,12 @@ fn session_line(session: &Session) -> String {
 }
 
 fn disconnect_reason(device: &ListedDevice) -> String {
-    let disconnect = device.last_disconnect.as_ref();
-    optional(disconnect.map(|disconnect| disconnect.reason.as_str()))
+    optional(
+        device
+            .last_disconnect
+            .as_ref()
+            .map(|disconnect| disconnect.reason.as_str()),
+    )
 }
 
 /// Formats a session of `--waiting` for a pipe.
@@ -233,8 +237,9 @@ fn device_row(device: &ListedDevice) -> String {
 
 pub(super) fn session_lines(session: &Session) -> Vec<String> {
     let mut lines = vec![format!("session {}", session_line(session))];
-    let client = session.client.as_ref();
-    lines.extend(client.map(|client| format!("client {}", client_line(client))));
+    if let Some(client) = &session.client {
+        lines.push(format!("client {}", client_line(client)));
+    }
     lines.extend(session.will.as_ref().map(|will| {
         format!(
             "will topic={} qos={} retain={} delay={} payload_bytes={}",

@@ -65,8 +65,9 @@ fn line(event: &Event) -> String {
         words.push(format!("topic={}", escape::value(&message.topic)));
         words.extend(message.properties.iter().map(pair));
         words.push(format!("payload_bytes={}", message.payload_bytes));
-        let payload = message.payload.as_ref();
-        words.extend(payload.map(|payload| binary("payload", payload)));
+        if let Some(payload) = &message.payload {
+            words.push(binary("payload", payload));
+        }
     }
     words.join(" ")
 }

@@ -107,8 +107,8 @@ impl SourceArguments {
                     let line = importer
                         .text
                         .lines()
-                        .position(|line| line.contains(&import));
-                    let line = line.unwrap_or(0) + 1;
+                        .position(|line| line.contains(&import))
+                        .map_or(1, |index| index + 1);
                     CommandError::rejected(format!(
                         "{name}:{line}: {import} was not found; use --include"
                     ))

@@ -48,8 +48,11 @@ pub(super) fn plan(
 
 /// Asks the node what the new Denies close besides the MQTT topics that they name.
 fn warn_of_denies(client: &Client, plan: &mut Plan) -> Result<(), CommandError> {
-    let mut requests = plan.requests.iter();
-    let Some(request) = requests.find(|request| request.phase == Phase::AddDenies) else {
+    let Some(request) = plan
+        .requests
+        .iter()
+        .find(|request| request.phase == Phase::AddDenies)
+    else {
         return Ok(());
     };
 

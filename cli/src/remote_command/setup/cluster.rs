@@ -75,8 +75,10 @@ impl Cluster {
         }
 
         if cluster.has_security() {
-            let users = user::all(client)?.into_iter();
-            cluster.users = users.map(|user| (user.name.clone(), user)).collect();
+            cluster.users = user::all(client)?
+                .into_iter()
+                .map(|user| (user.name.clone(), user))
+                .collect();
             cluster.bans = client.get("/bans")?;
             for mut rule in client.get::<Vec<Rule>>("/acls")? {
                 // A removal matches every spelling of an address, so they must count as one ACL.

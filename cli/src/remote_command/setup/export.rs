@@ -109,17 +109,17 @@ struct Version {
 
 /// Makes a table of the entries that have a value.
 fn table<const N: usize>(entries: [(&str, Option<Value>); N]) -> Table {
-    let entries = entries.into_iter();
     entries
+        .into_iter()
         .filter_map(|(key, value)| Some((key.to_owned(), value?)))
         .collect()
 }
 
 fn shown(scope: Scope, configs: &Configs) -> Configs {
-    let shown = configs
+    configs
         .iter()
-        .map(|(key, value)| (key.clone(), scope.show(key, value)));
-    shown.collect()
+        .map(|(key, value)| (key.clone(), scope.show(key, value)))
+        .collect()
 }
 
 /// Returns the `retention.bytes` that the broker has chosen to exempt a topic from the disk share,

@@ -191,9 +191,11 @@ fn show(options: &ConnectionOptions, client: &Client, plan: &Plan) -> Result<(),
         let mut lines = vec![format!("{count} for the cluster at {cluster}")];
         lines.extend(plan.changes.iter().map(line));
 
-        let unlisted = plan.unlisted.iter();
-        let unlisted =
-            Vec::from_iter(unlisted.map(|(kind, count)| output::counted(count, kind.noun())));
+        let unlisted: Vec<_> = plan
+            .unlisted
+            .iter()
+            .map(|(kind, count)| output::counted(count, kind.noun()))
+            .collect();
         if !unlisted.is_empty() {
             lines.push(format!(
                 "not in the file, and kept: {}",

@@ -64,13 +64,17 @@ pub(super) fn parse(text: &str, budget: &mut MemoryBudget) -> Result<Table, Mist
 }
 
 fn describe(error: &ParseError) -> String {
-    let expected = error.expected().unwrap_or_default().iter();
-    let expected = Vec::from_iter(expected.filter_map(|expected| match expected {
-        Expected::Literal("\n") => Some("newline".to_owned()),
-        Expected::Literal(text) => Some(format!("`{text}`")),
-        Expected::Description(text) => Some((*text).to_owned()),
-        _ => None,
-    }));
+    let expected: Vec<_> = error
+        .expected()
+        .unwrap_or_default()
+        .iter()
+        .filter_map(|expected| match expected {
+            Expected::Literal("\n") => Some("newline".to_owned()),
+            Expected::Literal(text) => Some(format!("`{text}`")),
+            Expected::Description(text) => Some((*text).to_owned()),
+            _ => None,
+        })
+        .collect();
 
     if expected.is_empty() {
         error.description().to_owned()
@@ -274,10 +278,16 @@ impl<'a> Parser<'a> {
 
     /// Reports a fault of the current line, and names a character that an editor may have put there.
     fn invalid(&self, reason: &str) -> Mistake {
-        let mut lines = self.source.input().lines();
-        let mut characters = lines.nth(self.line - 1).unwrap_or_default().chars();
-        let hint = match characters.find(|one| matches!(one, '‘' | '’' | '“' | '”' | '\u{a0}'))
-        {
+        let line = self
+            .source
+            .input()
+            .lines()
+            .nth(self.line - 1)
+            .unwrap_or_default();
+        let suspect = line
+            .chars()
+            .find(|one| matches!(one, '‘' | '’' | '“' | '”' | '\u{a0}'));
+        let hint = match suspect {
             Some('\u{a0}') => "; the line has a no-break space",
             Some(_) => "; the line has curly quotes",
             None => "",

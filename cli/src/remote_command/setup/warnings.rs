@@ -104,8 +104,11 @@ impl<'a> Planner<'a> {
         let mut by_line = BTreeSet::new();
         for acl in added {
             let line = self.file.acls[*acl];
-            let doubts = spelling::doubts(acl).into_iter();
-            by_line.extend(doubts.map(|text| (line, text.to_owned())));
+            by_line.extend(
+                spelling::doubts(acl)
+                    .into_iter()
+                    .map(|text| (line, text.to_owned())),
+            );
         }
 
         let unknown = self.unknown_principals(added);
@@ -202,8 +205,10 @@ impl<'a> Planner<'a> {
         let Self { file, cluster, .. } = *self;
         let mut new_routes = Vec::from_iter(file.routes.iter().map(|route| &route.item));
         new_routes.retain(|new| {
-            let mut stored = cluster.routes.iter();
-            !stored.any(|old| old.filter() == new.filter() && old.topic == new.topic)
+            !cluster
+                .routes
+                .iter()
+                .any(|old| old.filter() == new.filter() && old.topic == new.topic)
         });
 
         let mut closed: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();

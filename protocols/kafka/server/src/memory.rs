@@ -210,8 +210,11 @@ impl RequestMemory {
             (&shared.pool, self.pooled_bytes),
             (&shared.reserve, self.reserved_bytes),
         ];
-        let held = held.into_iter().filter(|(_, bytes)| *bytes > 0);
-        let parked: Option<Vec<_>> = held.map(|(from, bytes)| from.try_park(bytes)).collect();
+        let parked: Option<Vec<_>> = held
+            .into_iter()
+            .filter(|(_, bytes)| *bytes > 0)
+            .map(|(from, bytes)| from.try_park(bytes))
+            .collect();
         parked.map(|leases| self.leases.extend(leases)).is_some()
     }
 }

@@ -180,9 +180,11 @@ pub(super) async fn producer_id(
 impl Session {
     /// Returns the transfer of the oldest record in flight, if that record's request is large.
     fn transit(&self) -> Option<Transit> {
-        let requests = self.in_flight.iter();
-        let oldest = requests.filter_map(|(leader, sent)| Some((leader, sent.front()?)));
-        let (leader, sent) = oldest.min_by_key(|(_, sent)| sent.sequence)?;
+        let (leader, sent) = self
+            .in_flight
+            .iter()
+            .filter_map(|(leader, sent)| Some((leader, sent.front()?)))
+            .min_by_key(|(_, sent)| sent.sequence)?;
         Some(Transit {
             sequence: sent.sequence,
             began_at: sent.at,
@@ -291,8 +293,9 @@ impl<'a> Producer<'a> {
         if session.request_bytes < REQUEST_BYTES_MAX {
             return None;
         }
-        let mut queues = self.queues.values_mut();
-        queues.find(|queue| queue.may_seal_ahead(REQUEST_BYTES_MAX))
+        self.queues
+            .values_mut()
+            .find(|queue| queue.may_seal_ahead(REQUEST_BYTES_MAX))
     }
 
     /// Assigns records to remote partitions. Records without a key stay in the order of the local

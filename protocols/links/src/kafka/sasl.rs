@@ -86,8 +86,10 @@ pub(super) async fn log_in(remote: &Remote, connection: &mut Connection) -> Resu
 async fn present_token(remote: &Remote, connection: &mut Connection) -> Result<(), Failure> {
     let token = remote.password().await?.unwrap_or_default();
     handshake(connection, OAUTHBEARER).await?;
-    let user = remote.spec.user.as_deref();
-    let identity = user
+    let identity = remote
+        .spec
+        .user
+        .as_deref()
         .map(|user| format!("a={}", sasl_name(user)))
         .unwrap_or_default();
     let head = format!("n,{identity},\x01auth=Bearer ");

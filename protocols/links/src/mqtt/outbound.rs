@@ -422,8 +422,9 @@ impl<'a> Outbound<'a> {
     }
 
     fn in_flight(&self) -> impl Iterator<Item = Arc<Outgoing>> {
-        let flights = self.flights.iter();
-        flights.filter_map(|flight| self.window.record_of(flight.attempt))
+        self.flights
+            .iter()
+            .filter_map(|flight| self.window.record_of(flight.attempt))
     }
 
     /// Returns the time at which [`Outbound::wake`] has work.

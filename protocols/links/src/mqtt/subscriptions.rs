@@ -50,8 +50,10 @@ pub(super) struct Subscriptions<'a> {
 
 /// Returns the QoS of each filter of `--in`, with the remote's prefix.
 pub(super) fn wanted(spec: &LinkSpec) -> BTreeMap<String, u8> {
-    let filters = prefixed(&spec.remote_prefix, &spec.inbound).into_iter();
-    filters.map(|filter| (filter, qos(spec).bits())).collect()
+    prefixed(&spec.remote_prefix, &spec.inbound)
+        .into_iter()
+        .map(|filter| (filter, qos(spec).bits()))
+        .collect()
 }
 
 fn topic_filter(filter: &str) -> Result<TopicFilter, Failure> {

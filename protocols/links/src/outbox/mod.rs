@@ -368,8 +368,11 @@ impl Outbox {
     pub(crate) fn release(&self, keys: BTreeSet<String>) -> BTreeSet<String> {
         let mut queue = self.queue.lock();
         let mut kept = BTreeSet::new();
-        let parked = queue.parked.iter();
-        for record in parked.filter_map(|sequence| queue.outcome_at(*sequence)?.open()) {
+        let parked = queue
+            .parked
+            .iter()
+            .filter_map(|sequence| queue.outcome_at(*sequence)?.open());
+        for record in parked {
             kept.extend(keys.get(&*record.order_key()).cloned());
         }
         for key in keys.difference(&kept) {

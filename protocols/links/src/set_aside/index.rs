@@ -113,8 +113,8 @@ impl Index {
 
     /// The retried order keys that have no message left.
     pub(super) fn drained(&self) -> BTreeSet<String> {
-        let drained = self.retried.iter();
-        drained
+        self.retried
+            .iter()
             .filter(|key| !self.groups.contains_key(*key))
             .cloned()
             .collect()

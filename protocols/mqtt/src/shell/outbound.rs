@@ -99,16 +99,14 @@ impl<'s> Outbound<'s> {
     /// Whether no message is on its way to the output. Only then may the broker be asked for more,
     /// because the broker treats earlier messages that were not announced to it as abandoned.
     pub(crate) fn has_no_messages(&self) -> bool {
-        let queues = self.0.as_ref();
-        queues.is_none_or(|queues| {
+        self.0.as_ref().is_none_or(|queues| {
             queues.unannounced.is_empty() && queues.ready.is_empty() && !queues.round_has_messages
         })
     }
 
     /// Whether there is nothing to tell the broker.
     pub(crate) fn is_settled(&self) -> bool {
-        let queues = self.0.as_ref();
-        queues.is_none_or(|queues| {
+        self.0.as_ref().is_none_or(|queues| {
             queues.round.is_none() && queues.completed.is_empty() && queues.received.is_empty()
         })
     }

@@ -89,14 +89,16 @@ impl Throttle {
 
     /// Whether the next PUBLISH of the client must wait.
     pub(crate) fn is_reading_paused(&self) -> bool {
-        let pauses = self.pauses.as_ref();
-        pauses.is_some_and(|pauses| pauses.reading_until.is_some())
+        self.pauses
+            .as_ref()
+            .is_some_and(|pauses| pauses.reading_until.is_some())
     }
 
     /// Whether the next PUBLISH to the client must wait.
     pub(crate) fn is_feeding_paused(&self) -> bool {
-        let pauses = self.pauses.as_ref();
-        pauses.is_some_and(|pauses| pauses.feeding_until.is_some())
+        self.pauses
+            .as_ref()
+            .is_some_and(|pauses| pauses.feeding_until.is_some())
     }
 
     /// Returns the name of the quota that pauses the connection, if a report of the pause is due.

@@ -255,8 +255,10 @@ impl Tls {
     /// would let its reader test guesses of pre-shared keys.
     pub fn file_fingerprint(&self, role: &str, path: &Path) -> Option<Vec<u8>> {
         let configs = self.0.configs.load();
-        let mut files = configs.fingerprints.iter();
-        let file = files.find(|file| file.role == role && file.path == path)?;
+        let file = configs
+            .fingerprints
+            .iter()
+            .find(|file| file.role == role && file.path == path)?;
         Some(file.digest.as_ref().to_vec())
     }
 

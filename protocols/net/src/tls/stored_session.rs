@@ -63,8 +63,11 @@ fn client_chain(mut session: &[u8]) -> Option<Vec<&[u8]>> {
 
 /// Takes a big-endian number of `width` bytes.
 fn take_number(input: &mut &[u8], width: usize) -> Option<usize> {
-    let bytes = input.split_off(..width)?.iter();
-    Some(bytes.fold(0, |number, byte| number * 256 + usize::from(*byte)))
+    let number = input
+        .split_off(..width)?
+        .iter()
+        .fold(0, |number, byte| number * 256 + usize::from(*byte));
+    Some(number)
 }
 
 /// Takes a field that begins with a length of `width` bytes.

@@ -126,7 +126,9 @@ impl Thinning {
             let work = move || {
                 let mut budget = STEP_BYTES;
                 let stepped = walk.step(&mut budget, |header, batch| pass.visit(header, batch));
-                if let Some(output) = pass.output.take_if(|_| stepped.is_err()) {
+                if stepped.is_err()
+                    && let Some(output) = pass.output.take()
+                {
                     output.abandon();
                 }
                 Ok((walk, pass, stepped?))

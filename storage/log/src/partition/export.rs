@@ -138,9 +138,9 @@ fn read_index(
 ) -> Result<(SegmentIndex, Bytes, Option<Bytes>), ReadError> {
     let offsets = segment.base..segment.end().unwrap_or(segment.base);
     let path = segment.path.with_extension(paths::INDEX);
-    let file = fs.read(&path, INDEX_FILE_BYTES_MAX);
-    let file =
-        file.map_err(|error| reader::io_error(&error, segment, offsets.start, offsets.end))?;
+    let file = fs
+        .read(&path, INDEX_FILE_BYTES_MAX)
+        .map_err(|error| reader::io_error(&error, segment, offsets.start, offsets.end))?;
 
     let exported = || {
         let mut contents = index_file::decode(&file, 1, i64::MAX).ok()?;

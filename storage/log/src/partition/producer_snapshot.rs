@@ -121,8 +121,8 @@ pub(super) async fn install(
         return Ok(());
     }
 
-    let active = shared.chain.read().last().cloned();
-    let active = active
+    let last_segment = shared.chain.read().last().cloned();
+    let active = last_segment
         .filter(|last| last.held && last.end().is_none())
         .ok_or(PartitionError::NoActiveSegment)?;
     if producer_state.len() > PRODUCER_STATE_BYTES_MAX {

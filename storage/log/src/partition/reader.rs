@@ -436,8 +436,8 @@ fn seek(
             Ok(_) | Err(_) => return corrupt(position, None),
         };
 
-        let begins_after = header.base_offset > from;
-        if let Some((before, passed)) = passed.take_if(|_| begins_after)
+        if header.base_offset > from
+            && let Some((before, passed)) = passed.take()
             && reader.batch(before, &passed)?.is_err()
         {
             return corrupt(before, Some(header.base_offset));

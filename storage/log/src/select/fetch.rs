@@ -180,7 +180,9 @@ impl<'a> Fetch<'a> {
         if let Some(chunk) = self.view.read_rewritten(wanted).await {
             return Ok(chunk);
         }
-        let is_near = (wanted.get(1)).is_some_and(|next| next.0 - offset.0 <= NEAR_OFFSETS);
+        let is_near = wanted
+            .get(1)
+            .is_some_and(|next| next.0 - offset.0 <= NEAR_OFFSETS);
         let read = Read {
             from: offset,
             bytes_max: if is_near { NEAR_BYTES } else { 1 },

@@ -38,8 +38,11 @@ impl Acks {
         permit: OwnedSemaphorePermit,
     ) {
         self.tickets.push((ticket, appended));
-        let mut held = self.permits.iter_mut();
-        match held.find(|all| Arc::ptr_eq(all.semaphore(), permit.semaphore())) {
+        let held = self
+            .permits
+            .iter_mut()
+            .find(|all| Arc::ptr_eq(all.semaphore(), permit.semaphore()));
+        match held {
             Some(all) => all.merge(permit),
             None => self.permits.push(permit),
         }

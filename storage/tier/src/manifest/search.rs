@@ -34,8 +34,8 @@ impl Manifest {
         source: &P,
     ) -> Result<Option<Entry>, P::Error> {
         let first_of = |entries: &[Entry]| {
-            let mut entries = ending_above(entries, from).iter();
-            entries
+            ending_above(entries, from)
+                .iter()
                 .find(|entry| entry.max_timestamp >= at_least)
                 .copied()
         };

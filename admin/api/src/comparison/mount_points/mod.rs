@@ -205,8 +205,11 @@ impl MountPoints {
         here: &Started,
         caller: &mut Caller,
     ) -> Result<Option<String>, UnknownNode> {
-        let rights = caller.login_rights.as_ref();
-        if rights.is_none_or(|rights| rights.rules.is_empty()) {
+        if caller
+            .login_rights
+            .as_ref()
+            .is_none_or(|rights| rights.rules.is_empty())
+        {
             return Ok(None);
         }
 
@@ -357,8 +360,11 @@ impl MountPoints {
 
         let heard = report.mount_points.take().unwrap_or_else(|| {
             // 0.6.0 sends only tags, which can be compared with the templates of other nodes.
-            let all = self.all(here).into_values();
-            let candidates = all.flat_map(|of_node| of_node.templates).collect();
+            let candidates = self
+                .all(here)
+                .into_values()
+                .flat_map(|of_node| of_node.templates)
+                .collect();
             let templates = report.tagged_mount_points(here, &candidates);
             let of_node = NodeMountPoints {
                 incarnation: Some(node.incarnation),

@@ -220,9 +220,12 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         handshake: Request,
         asked: Option<SaslMechanism>,
     ) -> Result<SaslMechanism, End> {
-        let enabled = self.shared.context.config.security.mechanisms.iter();
-        let names = enabled.map(|one| StrBytes::from_static_str(one.name()));
-        let mut response = SaslHandshakeResponse::default().with_mechanisms(names.collect());
+        let enabled = &self.shared.context.config.security.mechanisms;
+        let names = enabled
+            .iter()
+            .map(|one| StrBytes::from_static_str(one.name()))
+            .collect();
+        let mut response = SaslHandshakeResponse::default().with_mechanisms(names);
         if asked.is_none() {
             let authenticator = security.authenticator();
             let caller = &self.client.caller;

@@ -306,8 +306,10 @@ impl RelayedProduce {
 /// Returns the first error, which is the reason to close a connection with acks=0.
 fn first_error(topics: &[TopicProduceResponse]) -> Option<End> {
     topics.iter().find_map(|topic| {
-        let mut partitions = topic.partition_responses.iter();
-        let failed = partitions.find(|partition| partition.error_code != 0)?;
+        let failed = topic
+            .partition_responses
+            .iter()
+            .find(|partition| partition.error_code != 0)?;
         let partition = if topic.name.is_empty() {
             format!("{}-{}", topic.topic_id, failed.index)
         } else {

@@ -217,8 +217,12 @@ macro_rules! to_all_brokers {
     ($($request:ident: $results:ident . $key:ident;)*) => {$(
         impl Relayed for m::$request {
             fn split(self, call: &Call<'_>) -> Parts<Self> {
-                let brokers = call.broker().unfenced_brokers().into_iter();
-                let mut parts: Parts<Self> = brokers.map(|id| (Some(id), self.clone())).collect();
+                let mut parts: Parts<Self> = call
+                    .broker()
+                    .unfenced_brokers()
+                    .into_iter()
+                    .map(|id| (Some(id), self.clone()))
+                    .collect();
                 if parts.is_empty() {
                     parts.push((None, self));
                 }
@@ -260,8 +264,11 @@ fn is_own(call: &Call<'_>, key: &str) -> bool {
 /// Without a transactional id, the gateway allocates the producer id itself.
 impl Relayed for m::InitProducerIdRequest {
     fn split(self, call: &Call<'_>) -> Parts<Self> {
-        let id = self.transactional_id.as_ref();
-        vec![(id.and_then(|id| transaction(call, id)), self)]
+        let coordinator = self
+            .transactional_id
+            .as_ref()
+            .and_then(|id| transaction(call, id));
+        vec![(coordinator, self)]
     }
 
     set_throttle!();

@@ -116,8 +116,12 @@ pub(crate) async fn alter_incrementally(
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {
     let mut responses = Vec::with_capacity(request.resources.len());
-    let resources = request.resources.iter();
-    let twice = repeated(resources.map(|asked| (asked.resource_type, asked.resource_name.clone())));
+    let twice = repeated(
+        request
+            .resources
+            .iter()
+            .map(|asked| (asked.resource_type, asked.resource_name.clone())),
+    );
     for asked in request.resources {
         let result = if twice.contains(&(asked.resource_type, asked.resource_name.clone())) {
             Err(duplicate_resource())
@@ -169,8 +173,12 @@ fn operation(number: i8) -> Result<AlterOp, TopicError> {
 /// clients know no other way.
 pub(crate) async fn alter(call: &Call<'_>, request: AlterConfigsRequest) -> AlterConfigsResponse {
     let mut responses = Vec::with_capacity(request.resources.len());
-    let resources = request.resources.iter();
-    let twice = repeated(resources.map(|asked| (asked.resource_type, asked.resource_name.clone())));
+    let twice = repeated(
+        request
+            .resources
+            .iter()
+            .map(|asked| (asked.resource_type, asked.resource_name.clone())),
+    );
     for asked in request.resources {
         let result = if twice.contains(&(asked.resource_type, asked.resource_name.clone())) {
             Err(duplicate_resource())

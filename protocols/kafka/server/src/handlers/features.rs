@@ -97,8 +97,10 @@ pub(crate) async fn update(
     let cluster = call.broker().image().feature_level;
     let authorized = call.authorize(Resource::Cluster).map_err(TopicError::from);
     let checked = authorized.and_then(|()| {
-        let mut updates = request.feature_updates.iter();
-        updates.try_for_each(|update| check(update, cluster))
+        request
+            .feature_updates
+            .iter()
+            .try_for_each(|update| check(update, cluster))
     });
     let (code, message) = error_fields(call, checked.as_ref().err());
     let mut response = UpdateFeaturesResponse::default()

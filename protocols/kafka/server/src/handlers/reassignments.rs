@@ -169,7 +169,9 @@ async fn listed(
                 ongoing(image.topic(asked.name.as_str())?, indexes)
             })
             .collect(),
-        None => (image.topics.keys())
+        None => image
+            .topics
+            .keys()
             .filter_map(|name| image.topic(name))
             .filter_map(|topic| ongoing(topic, (0..).take(topic.partitions.len())))
             .collect(),

@@ -80,8 +80,11 @@ pub(crate) fn read(call: &Call<'_>, body: &Bytes) -> Result<ShareRequest, End> {
 
 /// Counts the records that a leader sends. A relaying gateway does not count them again.
 fn count(call: &Call<'_>, response: &ShareResponse) {
-    let all = response.partitions.iter();
-    for (id, outcome) in all.filter(|entry| !entry.1.batches.is_empty()) {
+    let with_records = response
+        .partitions
+        .iter()
+        .filter(|entry| !entry.1.batches.is_empty());
+    for (id, outcome) in with_records {
         let records = outcome.records() as u64;
         let bytes = outcome.bytes() as u64;
         call.context.metrics.fetched_records.inc_by(records);
@@ -107,8 +110,12 @@ pub(crate) async fn respond(
         }
     }
 
-    let outcomes = envelope.response.partitions.values();
-    let bytes = outcomes.map(ShareOutcome::bytes).sum();
+    let bytes = envelope
+        .response
+        .partitions
+        .values()
+        .map(ShareOutcome::bytes)
+        .sum();
     memory.settle(bytes);
     let lease = memory.if_used();
 

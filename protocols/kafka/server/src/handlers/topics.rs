@@ -254,11 +254,16 @@ pub(crate) async fn create_partitions(
 
 fn new_partitions(topic: CreatePartitionsTopic) -> NewPartitionsRequest {
     let assignments = topic.assignments.map(|assignments| {
-        let replicas = assignments.into_iter().map(|assignment| {
-            let ids = assignment.broker_ids.into_iter();
-            ids.map(|id| BrokerId(id.0)).collect()
-        });
-        replicas.collect()
+        assignments
+            .into_iter()
+            .map(|assignment| {
+                assignment
+                    .broker_ids
+                    .into_iter()
+                    .map(|id| BrokerId(id.0))
+                    .collect()
+            })
+            .collect()
     });
     NewPartitionsRequest {
         name: owned(&topic.name),

@@ -161,8 +161,9 @@ impl<'a> Window<'a> {
 
     /// Returns the sequence of each lane's oldest due message.
     fn heads(&self) -> impl Iterator<Item = (u64, Lane)> {
-        let lanes = self.due.iter();
-        lanes.filter_map(|(lane, due)| Some((*due.first()?, *lane)))
+        self.due
+            .iter()
+            .filter_map(|(lane, due)| Some((*due.first()?, *lane)))
     }
 
     /// Returns the time at which the rates allow the next message, if one is due.

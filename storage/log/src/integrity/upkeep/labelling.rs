@@ -179,10 +179,13 @@ impl Output {
     /// while a dictionary of the first format must be complete.
     fn finish(self, is_complete: bool) -> Progress {
         match self {
-            Self::First(_, builder) => match is_complete.then(|| builder.finish()).flatten() {
-                Some(section) => Progress::Done(Labelled::Yes, Some(section)),
-                None => Progress::Done(Labelled::Never, None),
-            },
+            Self::First(_, builder) => {
+                if is_complete && let Some(section) = builder.finish() {
+                    Progress::Done(Labelled::Yes, Some(section))
+                } else {
+                    Progress::Done(Labelled::Never, None)
+                }
+            }
             Self::Seekable(mut runs) => {
                 runs.end_run();
                 Progress::Done(Labelled::Seekable, Some(runs.writer.finish()))

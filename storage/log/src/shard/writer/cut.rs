@@ -68,8 +68,7 @@ impl Writer {
         if matches!(self.role, Role::Leader(_)) {
             return Err(PartitionError::Leading);
         }
-        let active = self.active.as_ref();
-        let is_there = active.is_some_and(|active| {
+        let is_there = self.active.as_ref().is_some_and(|active| {
             active.segment.id == cut.segment && cut.position <= active.position
         });
         if !self.gate.closed || !is_there || !self.is_in_place() {

@@ -184,8 +184,10 @@ impl Writer {
     /// Returns true if the partition has unsynced bytes that fit in a journal entry, and has not
     /// asked for a sync.
     pub(crate) fn has_small_sync(&self) -> bool {
-        let active = self.active.as_ref();
-        let bytes = active.map_or(0, |active| active.position - active.synced_position);
+        let bytes = self
+            .active
+            .as_ref()
+            .map_or(0, |active| active.position - active.synced_position);
         self.syncing == Syncing::No && (1..ENTRY_PAYLOAD_BYTES_MAX as u64).contains(&bytes)
     }
 

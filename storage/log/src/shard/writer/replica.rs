@@ -288,8 +288,9 @@ impl Writer {
     }
 
     fn is_at_base(&self) -> bool {
-        let active = self.active.as_ref();
-        active.is_some_and(|active| active.next == active.segment.base)
+        self.active
+            .as_ref()
+            .is_some_and(|active| active.next == active.segment.base)
     }
 
     /// Saves the producer state for followers that start with this segment, if this node leads the

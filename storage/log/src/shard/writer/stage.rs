@@ -124,8 +124,12 @@ impl Writer {
 
     /// Returns the approximate number of staged bytes.
     fn staged_bytes(&self) -> usize {
-        let open = self.staged.open.as_ref();
-        self.staged.bytes + open.map_or(0, |open| open.builder.size_bytes())
+        let open_bytes = self
+            .staged
+            .open
+            .as_ref()
+            .map_or(0, |open| open.builder.size_bytes());
+        self.staged.bytes + open_bytes
     }
 
     /// Returns true if an append must wait for the next segment, so that this segment does not grow
@@ -334,8 +338,9 @@ impl Writer {
     /// of the first record.
     fn push_records(&mut self, core: &ShardCore, work: &MqttWork) -> Offset {
         let bytes = work.records.framed_bytes();
-        let open = self.staged.open.as_ref();
-        if open.is_some_and(|open| open.builder.size_bytes() + bytes > MQTT_BATCH_BYTES_MAX) {
+        if let Some(open) = &self.staged.open
+            && open.builder.size_bytes() + bytes > MQTT_BATCH_BYTES_MAX
+        {
             self.close_batch(core);
         }
 

@@ -127,10 +127,10 @@ impl Client {
             .worker_threads(THREADS)
             .thread_name("s3")
             .enable_all()
-            .build();
-        let runtime = runtime.map_err(|error| {
-            StoreError::Unavailable(format!("failed to start the S3 client: {error}"))
-        })?;
+            .build()
+            .map_err(|error| {
+                StoreError::Unavailable(format!("failed to start the S3 client: {error}"))
+            })?;
         Ok(Self {
             env,
             s3,

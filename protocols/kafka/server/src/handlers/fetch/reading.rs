@@ -162,8 +162,11 @@ impl Reading {
     /// not wait either.
     pub(super) fn is_behind(&self) -> bool {
         let from = Offset(self.wanted.offset);
-        let source = self.source.as_ref();
-        self.response.error == 0 && source.is_ok_and(|source| source.is_before_open_segment(from))
+        self.response.error == 0
+            && self
+                .source
+                .as_ref()
+                .is_ok_and(|source| source.is_before_open_segment(from))
     }
 
     /// Whether the consumer is so far behind that the read is likely to come from a file.

@@ -170,12 +170,15 @@ pub(crate) async fn heartbeat(call: &Call<'_>, request: HeartbeatRequest) -> Hea
 /// Removes members from a group.
 pub(crate) async fn leave(call: &Call<'_>, request: LeaveGroupRequest) -> LeaveGroupResponse {
     let members = if call.version >= LEAVE_MANY_FROM {
-        let members = request.members.iter().map(|member| LeaveMember {
-            member_id: owned(&member.member_id),
-            instance_id: member.group_instance_id.as_ref().map(owned),
-            reason: member.reason.as_ref().map(owned),
-        });
-        members.collect()
+        request
+            .members
+            .iter()
+            .map(|member| LeaveMember {
+                member_id: owned(&member.member_id),
+                instance_id: member.group_instance_id.as_ref().map(owned),
+                reason: member.reason.as_ref().map(owned),
+            })
+            .collect()
     } else {
         vec![LeaveMember {
             member_id: owned(&request.member_id),

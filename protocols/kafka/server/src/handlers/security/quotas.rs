@@ -41,9 +41,11 @@ pub(crate) async fn describe(
     let filter = authorized.and_then(|()| filter(&request.components));
     let (code, message) = error_fields(call, filter.as_ref().err());
     let entries = filter.ok().map(|filter| {
-        let all = call.broker().quotas().list().into_iter();
-        let found = all.filter(|(entity, _)| matches(&filter, request.strict, entity));
-        found
+        call.broker()
+            .quotas()
+            .list()
+            .into_iter()
+            .filter(|(entity, _)| matches(&filter, request.strict, entity))
             .map(|(entity, quotas)| entry(&entity, quotas))
             .collect()
     });

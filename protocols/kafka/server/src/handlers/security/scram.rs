@@ -35,8 +35,12 @@ pub(crate) async fn describe(
     call: &Call<'_>,
     request: DescribeUserScramCredentialsRequest,
 ) -> DescribeUserScramCredentialsResponse {
-    let names = request.users.unwrap_or_default().into_iter();
-    let names: Vec<StrBytes> = names.map(|user| user.name).collect();
+    let names: Vec<StrBytes> = request
+        .users
+        .unwrap_or_default()
+        .into_iter()
+        .map(|user| user.name)
+        .collect();
     let results = match call.authorize(Resource::Cluster) {
         Err(code) => Err(code.into()),
         Ok(()) if names.is_empty() => describe_all(call).await,
@@ -57,8 +61,11 @@ async fn describe_all(
     };
     // There may be a million users, so the listing runs on a blocking thread.
     let list = move || {
-        let all = users.list(None, usize::MAX).into_iter();
-        all.filter_map(described).collect()
+        users
+            .list(None, usize::MAX)
+            .into_iter()
+            .filter_map(described)
+            .collect()
     };
     let listed = call.context.env.blocking("list users", list).await;
     listed.ok_or_else(|| ErrorCode::BrokerNotAvailable.into())
@@ -165,8 +172,9 @@ async fn altered(
 }
 
 fn mechanism(code: i8) -> Result<ScramMechanism, TopicError> {
-    let mut all = [ScramMechanism::Sha256, ScramMechanism::Sha512].into_iter();
-    all.find(|one| *one as i8 == code)
+    [ScramMechanism::Sha256, ScramMechanism::Sha512]
+        .into_iter()
+        .find(|one| *one as i8 == code)
         .ok_or_else(|| TopicError {
             code: ErrorCode::UnsupportedSaslMechanism,
             message: format!("unknown SCRAM mechanism {code}"),

@@ -32,8 +32,11 @@ pub(crate) async fn describe(
     request: DescribeTransactionsRequest,
 ) -> DescribeTransactionsResponse {
     let mut seen = BTreeSet::new();
-    let ids = request.transactional_ids.iter();
-    let states = ids.filter(|id| seen.insert(id.as_str())).map(|id| {
+    let distinct_ids = request
+        .transactional_ids
+        .iter()
+        .filter(|id| seen.insert(id.as_str()));
+    let states = distinct_ids.map(|id| {
         let state = described::TransactionState::default().with_transactional_id(id.clone());
         let authorized = call.authorize(Resource::TransactionalId(id));
         let found = match authorized.and_then(|()| call.broker().transactions().describe(id)) {
@@ -41,8 +44,9 @@ pub(crate) async fn describe(
             Err(code) => return state.with_error_code(call.code_for(id, code)),
         };
 
-        let topics = found.topics.into_iter();
-        let topics = topics
+        let topics = found
+            .topics
+            .into_iter()
             .filter(|(name, _)| call.allows(Operation::Describe, Resource::Topic(name)))
             .map(|(name, indexes)| {
                 TopicData::default()
