@@ -8,6 +8,8 @@ from ..harness.setups import binary_of, directory
 
 # The time that a phase may take, not counting its two minutes.
 PHASE_LIMIT_S = 1800
+# A stop that reaches its deadline leaves work to the next start, so it would seem cheaper than it is.
+TIME_FOR_A_WHOLE_STOP = f"mainstem.drain.ms={PHASE_LIMIT_S * 1000}"
 
 
 class Row(StrEnum):
@@ -37,7 +39,8 @@ def run_phases(context: Context, devices: int, minute_s: int) -> dict[str, float
     try:
         for phase in "first", "restart":
             say(f"{devices:,} devices, phase `{phase}`")
-            figures |= output([driver, phase, home, str(devices), str(minute_s)], PHASE_LIMIT_S + 2 * minute_s)
+            command = [driver, phase, home, str(devices), str(minute_s), TIME_FOR_A_WHOLE_STOP]
+            figures |= output(command, PHASE_LIMIT_S + 2 * minute_s)
     finally:
         rmtree(home)
 
