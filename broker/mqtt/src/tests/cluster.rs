@@ -40,6 +40,8 @@ async fn start_node(
         node_id: node,
         ..Config::default()
     };
+    // With seeds, the first node waits for the others before it creates the internal topics.
+    config.cluster.seeds = seeds.to_vec();
     config.cluster.copy_bytes_per_second = copy_rate;
     config.mqtt.sessions_partitions = 2;
     config.mqtt.retained_partitions = 1;
