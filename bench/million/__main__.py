@@ -1,4 +1,4 @@
-"""`make bench CASE=million`: the table of a million sessions in docs/tasks/sizing.md. See bench/README.md."""
+"""`make bench CASE=million`: the table of a million sessions in docs/reference/benchmarks.md. See bench/README.md."""
 
 import resource
 import sys
@@ -17,7 +17,7 @@ from .fleet import Row, measure_one, measure_three
 from .lists import measure_lists
 from .nodes import Nodes
 
-PAGE = pages.DOCS / "tasks" / "sizing.md"
+PAGE = pages.DOCS / "reference" / "benchmarks.md"
 ONE, THREE = "One node", "Three nodes"
 SECTION = Section("million", "Persistent sessions and retained messages", (ONE, THREE), tuple(Row), "")
 LISTS = Section("lists", "Lists of trouble, rates and lag", (ONE,), (), "The slowest of three requests.")
