@@ -30,8 +30,10 @@ impl FeatureLevel {
     pub const V6: Self = Self(6);
     /// Release 0.7.0: metadata format 9 and the rest of that list.
     pub const V7: Self = Self(7);
+    /// Release 0.8.0: metadata format 10 and the rest of that list.
+    pub const V8: Self = Self(8);
     /// The highest level that this build supports.
-    pub const LATEST: Self = Self::V7;
+    pub const LATEST: Self = Self::V8;
 
     /// The format number of this level's metadata commands and snapshots.
     pub(crate) const fn metadata_format(self) -> u16 {
