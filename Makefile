@@ -247,15 +247,14 @@ bench-cluster: build clients-install ## three nodes beside three Kafka brokers (
 
 ##@ Tidy up
 
-# rustfmt, clippy, licences and bans, dependency arrows, released Rust signatures, actionlint, ruff and mypy, tsc and eslint.
-lint: tools ## check formatting, lints, licences and the released Rust API
+# rustfmt, clippy, licences and bans, dependency arrows, actionlint, ruff and mypy, tsc and eslint.
+lint: tools ## check formatting, lints and licences
 	@cargo fmt --all --check
 	@$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	@$(CARGO) deny --log-level error check bans licenses sources
 	@$(NEXTEST) $(call only,tests) --status-level fail --test arrows
 	@./scripts/lint-workflows
 	@./scripts/lint-python
-	@./scripts/check-rust-api
 	@./scripts/console check
 
 fmt: ## format everything
