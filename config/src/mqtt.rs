@@ -145,8 +145,8 @@ section! {
         /// The maximum number of `$replay` subscriptions of one session; 0 disables them.
         "mqtt.max.replays.per.client" => replays_per_client_max: usize = 16, Int, ints(0, 128);
         /// The number of records by which a connected subscriber may lag behind the end of a
-        /// partition. QoS 0 messages further back are dropped, and a clean session that is held
-        /// back this far by QoS 1 or 2 messages is disconnected.
+        /// partition. QoS 0 messages further back are dropped. If the key is set, a clean session
+        /// that is held back this far by QoS 1 or 2 messages is disconnected.
         "mqtt.max.subscriber.lag" => subscriber_lag_max: i64 = 1_000_000, Long, long_from(1);
         /// A slow subscriber skips the messages that were published at QoS 0 and have waited longer
         /// than this for it. Replays are exempt. 0 means no limit.

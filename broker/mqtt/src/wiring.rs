@@ -211,6 +211,10 @@ impl Mqtt {
                 .config
                 .configured_value_of("mqtt.max.inflight")
                 .is_some(),
+            ends_slow_consumers: core
+                .config
+                .configured_value_of("mqtt.max.subscriber.lag")
+                .is_some(),
         });
         let session_admin = Arc::new(SessionAdmin {
             core: core.clone(),

@@ -3,10 +3,13 @@
 import pytest
 from confluent_kafka import Producer
 
+from harness.device import Device
 from harness.packet_client import PUBACK
 from harness.socket_device import SocketDevice, publish
+from harness.wait import until
 
 COUNT = 20_000
+DEFAULT_LAG_MAX = 1_000_000
 DROPPED = "mainstem_mqtt_dropped_total"
 
 filters = pytest.mark.parametrize("prefix", ["", "$share/group/"], ids=["own", "shared"])
@@ -63,3 +66,26 @@ def test_a_subscriber_beyond_the_lag_limit_is_shed_and_stays_connected(make_brok
     reader.close()
     publisher.close()
     node.stop()
+
+
+def test_a_clean_session_beyond_the_default_lag_limit_keeps_its_qos_1(broker):
+    reader = Device(broker, "laggard", manual_ack=True).start(receive_maximum=1)
+    witness = Device(broker, "witness").start()
+    assert reader.subscribe("backlog/k", qos=1) == witness.subscribe("backlog/end", qos=1) == [1]
+
+    # More than fits the subscriber's queue in memory, and then a backlog of other topics.
+    produce(broker, "backlog", numbers(COUNT))
+    settings = {"queue.buffering.max.messages": 2 * DEFAULT_LAG_MAX, "linger.ms": 500, "log_level": 0}
+    producer = Producer({"bootstrap.servers": broker.bootstrap, **settings})
+    for _ in range(DEFAULT_LAG_MAX):
+        producer.produce("backlog", b"x", key="other")
+    producer.produce("backlog", b"end", key="end")
+    assert producer.flush(60) == 0
+    witness.expect_payloads(b"end", limit_s=60)
+
+    for number in range(10):
+        reader.ack(number)
+        until(lambda: len(reader.mids) > number + 1 or reader.closed is not None, "the next message")  # noqa: B023
+        assert reader.closed is None
+    reader.stop()
+    witness.stop()

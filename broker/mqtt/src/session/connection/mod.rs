@@ -67,4 +67,7 @@ pub(crate) struct Connections {
     pub(crate) resumes: tokio::sync::Semaphore,
     /// True if the operator has set `mqtt.max.inflight`, so that no window adapts.
     pub(crate) is_window_configured: bool,
+    /// True if the operator has set `mqtt.max.subscriber.lag`. Only then is a clean session ended
+    /// for its lag, because that loses the acknowledged messages that wait for it.
+    pub(crate) ends_slow_consumers: bool,
 }

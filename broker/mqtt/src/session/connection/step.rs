@@ -161,7 +161,10 @@ impl Session {
             return Step::Event(SessionEvent::Window(size));
         }
 
-        if !state.is_persistent() && state.inbox().is_too_slow() {
+        if self.connections.ends_slow_consumers
+            && !state.is_persistent()
+            && state.inbox().is_too_slow()
+        {
             return self.slow_consumer_step(state);
         }
 
