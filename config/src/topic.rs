@@ -152,9 +152,9 @@ topic_table! {
     "message.timestamp.after.max.ms" / Some("log.message.timestamp.after.max.ms") =>
         timestamp_after_max_ms: i64 = 3_600_000, Long, long_from(0);
     /// The minimum number of in-sync replicas that must have a record before acks=all, or MQTT QoS
-    /// 1 or 2, is acknowledged. If this is 1, topics that get three or more replicas without an
-    /// explicit replication factor still require 2. The first node that starts with another value
-    /// sets it for the cluster; after that, change it with `mainstem cluster config`.
+    /// 1 or 2, is acknowledged. Unless this is set, a topic with three or more replicas requires 2.
+    /// The first node that starts with this key sets it for the cluster; after that, change it with
+    /// `mainstem cluster config`.
     "min.insync.replicas" / Some("min.insync.replicas") => min_insync_replicas: i32 = 1, Int,
         int_from(1);
     /// Milliseconds that a tombstone is retained after compaction first sees it.
@@ -178,9 +178,8 @@ topic_table! {
     /// switched off. Retention and the deletion of records still apply.
     "mainstem.deletion.protection" / None => deletion_protection: bool = false, Boolean, BOOLEAN;
     /// When records are flushed to disk (fsync): `always` before the acknowledgement, `interval`
-    /// soon after it, `os` when the operating system decides. `auto` is `always` where one replica
-    /// may hold the only copy (one replica, or two with `min.insync.replicas` of 1), otherwise
-    /// `interval`.
+    /// soon after it, `os` when the operating system decides. `auto` is `always`, except that a
+    /// single replica delivers QoS 0 messages before their sync.
     "mainstem.flush" / Some("mainstem.flush") => flush: Option<FlushPolicy> = None, String,
         Allowed::OneOf(&["auto", "os", "interval", "always"]);
     /// With `mainstem.flush = interval`: the unflushed bytes of a partition that trigger an fsync.
@@ -386,20 +385,12 @@ impl TopicConfig {
         value.filter(|value| Some(value) != built_in.as_ref())
     }
 
-    /// Returns the flush policy of a segment with `replicas` replicas.
-    ///
-    /// `mainstem.flush` takes precedence, followed by Kafka's flush keys. Otherwise the policy is
-    /// `always` if one replica may hold the only copy: with one replica, or with two if
-    /// `min.insync.replicas` lets one continue alone. In all other cases the policy is `interval`.
-    pub fn flush_policy(&self, replicas: usize) -> FlushPolicy {
-        let by_count = if replicas <= 1 || (replicas == 2 && self.min_insync_replicas < 2) {
-            FlushPolicy::Always
-        } else {
-            FlushPolicy::Interval
-        };
+    /// Returns the flush policy of new segments. `mainstem.flush` takes precedence, followed by
+    /// Kafka's flush keys. The default is `always`, because all replicas can lose power at once.
+    pub fn flush_policy(&self) -> FlushPolicy {
         self.flush
             .or_else(|| self.kafka_flush())
-            .unwrap_or(by_count)
+            .unwrap_or(FlushPolicy::Always)
     }
 
     /// Returns true if no config names a flush policy. A single replica then defers the sync of

@@ -70,25 +70,18 @@ fn examples(config: &Config, clients: &ClientAddresses) -> Option<String> {
 
 /// Describes the flush policy, which decides how durable acknowledged data is.
 pub fn flush_policy(config: &Config) -> String {
-    let interval = || {
-        format!(
-            "interval ({} bytes or {} ms)",
-            config.topic.flush_interval_bytes, config.topic.flush_interval_ms
-        )
-    };
     if config.cluster.roles.is_gateway() {
         return "none: the brokers store the records".to_owned();
     }
     match config.topic.flush {
-        None if config.cluster.listen_address().is_some() => {
-            format!(
-                "always with one replica (or one of two), else {}",
-                interval()
-            )
+        None if config.cluster.listen_address().is_none() => {
+            "always (one replica: acknowledged means synced to disk)".to_owned()
         }
-        None => "always (one replica: acknowledged means synced to disk)".to_owned(),
-        Some(FlushPolicy::Always) => "always (acknowledged means synced to disk)".to_owned(),
-        Some(FlushPolicy::Interval) => interval(),
+        None | Some(FlushPolicy::Always) => "always (acknowledged means synced to disk)".to_owned(),
+        Some(FlushPolicy::Interval) => format!(
+            "interval ({} bytes or {} ms)",
+            config.topic.flush_interval_bytes, config.topic.flush_interval_ms
+        ),
         Some(FlushPolicy::Os) => "os (acknowledged means in the page cache)".to_owned(),
     }
 }

@@ -1,6 +1,6 @@
 //! Logs one line if acknowledgements wait for slow syncs.
 //!
-//! By default, a partition with one replica syncs before it acknowledges. Kafka and Mosquitto do
+//! By default, a partition syncs before it acknowledges. Kafka and Mosquitto do
 //! not, so on a slow disk Mainstem looks slow beside them, and nothing tells the user why. This
 //! module finds that case in the log's histograms.
 

@@ -11,7 +11,9 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_security::Resource;
 use mainstem_config::topic_keys;
-use mainstem_metadata::{ConfigLayers, FeatureLevel, Image, Topic, TopicOrigin, links::LinkSpec};
+use mainstem_metadata::{
+    ConfigLayers, FeatureLevel, Image, MIN_INSYNC_CONFIG, Topic, TopicOrigin, links::LinkSpec,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -121,9 +123,14 @@ impl Operator {
     }
 
     pub(super) fn configured_defaults(&self) -> BTreeMap<String, String> {
+        let config = &self.core().config;
         let changed = topic_keys().iter().filter_map(|key| {
-            let value = self.core().config.topic.changed_value_of(key.name)?;
-            Some((key.name.to_owned(), value))
+            let value = match key.name {
+                // An explicit 1 differs from the default, under which the broker chooses.
+                MIN_INSYNC_CONFIG => config.configured_value_of(key.name),
+                name => config.topic.changed_value_of(name),
+            };
+            Some((key.name.to_owned(), value?))
         });
         changed.collect()
     }

@@ -189,14 +189,14 @@ fn toml_values_of_each_kind_are_taken() {
     assert_eq!(config.topic.min_cleanable_dirty_ratio, 0.25);
     assert!(!config.kafka.delete_topic_enable);
     assert!(config.topic.cleanup.compact && config.topic.cleanup.delete);
-    assert_eq!(config.topic.flush_policy(3), crate::FlushPolicy::Always);
+    assert_eq!(config.topic.flush_policy(), crate::FlushPolicy::Always);
 }
 
 #[test]
 fn kafkas_flush_interval_counts_where_ours_is_not_set() {
     let interval = |text: &str| {
         let topic = load(file(text)).expect(text).topic;
-        (topic.flush_policy(1), topic.flush_interval_ms)
+        (topic.flush_policy(), topic.flush_interval_ms)
     };
     use crate::FlushPolicy::{Always, Interval};
     assert_eq!(interval(""), (Always, 100));

@@ -306,50 +306,36 @@ fn stored_values_that_are_invalid_leave_the_default() {
 }
 
 #[test]
-fn flush_policy_is_what_is_set_else_kafkas_keys_else_by_replicas() {
+fn flush_policy_is_what_is_set_else_kafkas_keys_else_always() {
     let auto = TopicConfig::default();
     let os = TopicConfig {
         flush: Some(FlushPolicy::Os),
         ..auto.clone()
     };
-    type Case<'a> = (
-        &'a TopicConfig,
-        &'a [(&'a str, &'a str)],
-        usize,
-        FlushPolicy,
-    );
+    type Case<'a> = (&'a TopicConfig, &'a [(&'a str, &'a str)], FlushPolicy);
     let cases: &[Case<'_>] = &[
-        (&auto, &[], 1, FlushPolicy::Always),
-        (&auto, &[], 2, FlushPolicy::Always),
-        (
-            &auto,
-            &[("min.insync.replicas", "2")],
-            2,
-            FlushPolicy::Interval,
-        ),
-        (&auto, &[], 3, FlushPolicy::Interval),
-        (&os, &[], 1, FlushPolicy::Os),
-        (&os, &[("mainstem.flush", "auto")], 1, FlushPolicy::Always),
-        (&os, &[("flush.messages", "1")], 3, FlushPolicy::Always),
-        (&os, &[("flush.messages", "2")], 1, FlushPolicy::Interval),
-        (&auto, &[("flush.ms", "100")], 1, FlushPolicy::Interval),
-        (&auto, &[("flush.ms", "x")], 1, FlushPolicy::Always),
+        (&auto, &[], FlushPolicy::Always),
+        (&auto, &[("min.insync.replicas", "2")], FlushPolicy::Always),
+        (&os, &[], FlushPolicy::Os),
+        (&os, &[("mainstem.flush", "auto")], FlushPolicy::Always),
+        (&os, &[("flush.messages", "1")], FlushPolicy::Always),
+        (&os, &[("flush.messages", "2")], FlushPolicy::Interval),
+        (&auto, &[("flush.ms", "100")], FlushPolicy::Interval),
+        (&auto, &[("flush.ms", "x")], FlushPolicy::Always),
         (
             &auto,
             &[("flush.messages", "1"), ("mainstem.flush", "os")],
-            1,
             FlushPolicy::Os,
         ),
         (
             &auto,
             &[("flush.messages", "9223372036854775807")],
-            3,
-            FlushPolicy::Interval,
+            FlushPolicy::Always,
         ),
     ];
-    for (defaults, pairs, replicas, expected) in cases {
-        let policy = resolved(defaults, pairs).flush_policy(*replicas);
-        assert_eq!(policy, *expected, "{pairs:?} with {replicas} replicas");
+    for (defaults, pairs, expected) in cases {
+        let policy = resolved(defaults, pairs).flush_policy();
+        assert_eq!(policy, *expected, "{pairs:?}");
     }
 }
 

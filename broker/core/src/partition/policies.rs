@@ -153,10 +153,7 @@ impl Policies for TopicConfigs {
     }
 
     fn flush(&self, topic: &Topic) -> SegmentFlush {
-        let replicas = usize::try_from(topic.replication_factor).unwrap_or(1);
-        // A single replica has no other copy to rely on, so by default an acknowledged record is
-        // synced.
-        flush_of(self.of(topic).flush_policy(replicas))
+        flush_of(self.of(topic).flush_policy())
     }
 
     /// A compacted topic is a table, so lost records are current state and not just old events. In

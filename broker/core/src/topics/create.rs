@@ -23,7 +23,7 @@ use crate::{cluster::brokers::data_brokers, error_code::ErrorCode, partition::po
 pub(crate) const REPLICAS_USUAL: usize = 3;
 
 /// The default `min.insync.replicas` of a topic with [`REPLICAS_USUAL`] or more replicas.
-const MIN_INSYNC_USUAL: usize = 2;
+pub(crate) const MIN_INSYNC_USUAL: usize = 2;
 
 /// The maximum number of placement attempts. A placement is repeated if a broker's session has
 /// ended meanwhile.
@@ -60,7 +60,7 @@ pub(super) struct Growth {
     pub(super) replicas: Replicas,
 }
 
-/// Returns the `min.insync.replicas` for a topic whose `factor` was chosen by default. The result
+/// Returns the `min.insync.replicas` that the broker chooses for a topic. The result
 /// is two if `factor` is three or more and the cluster has no default, and otherwise `None`.
 pub(crate) fn usual_min_insync(image: &Image, factor: i16) -> Option<String> {
     let is_usual = usize::try_from(factor).is_ok_and(|factor| factor >= REPLICAS_USUAL);
@@ -167,9 +167,7 @@ impl TopicAdmin {
                 && !matches!(name, "cleanup.policy" | "segment.bytes" | "mqtt.access")
         });
 
-        if new.replicas == Replicas::Default
-            && let Some(min_insync) = usual_min_insync(image, factor)
-        {
+        if let Some(min_insync) = usual_min_insync(image, factor) {
             layers
                 .chosen
                 .entry(MIN_INSYNC_CONFIG.to_owned())
@@ -206,7 +204,7 @@ impl TopicAdmin {
             }
 
             let factor = self.replication_factor(&image, &new.replicas, new.origin);
-            let flush = flush_of(config.flush_policy(usize::try_from(factor).unwrap_or(1)));
+            let flush = flush_of(config.flush_policy());
             let ConfigLayers { own, chosen, .. } = self.first_configs(&image, &new, factor);
             let command = Command::CreateTopic {
                 id,

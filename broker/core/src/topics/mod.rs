@@ -22,7 +22,7 @@ use uuid::Uuid;
 use self::changes::ChangeLock;
 pub(crate) use self::{
     changes::{OwnsChangeLock, partition_ids},
-    create::{REPLICAS_USUAL, usual_min_insync},
+    create::{MIN_INSYNC_USUAL, REPLICAS_USUAL, usual_min_insync},
     restore::OFFSET_GAP,
 };
 pub use self::{

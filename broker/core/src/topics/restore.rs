@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
-    ApplyError, Command, FeatureLevel, Image, ProposeError, RestoredPartition, RestoredSegment,
-    RestoredTopic, TierRecord,
+    ApplyError, Command, FeatureLevel, Image, MIN_INSYNC_CONFIG, ProposeError, RestoredPartition,
+    RestoredSegment, RestoredTopic, TierRecord,
 };
 use mainstem_record::{LeaderEpoch, Offset};
 
 use super::{
     Replicas, TopicAdmin, TopicError, TopicRef,
     changes::{ChangeLock, Changed, Committed},
-    create::{PLACEMENTS_MAX, is_outdated},
+    create::{PLACEMENTS_MAX, is_outdated, usual_min_insync},
 };
 use crate::{error_code::ErrorCode, partition::policies::flush_of};
 
@@ -149,8 +149,18 @@ impl TopicAdmin {
     ) -> Result<Committed, TopicError> {
         let factor = topic.replication_factor;
         let config = self.partitions.resolve_topic_config(&topic.configs, false);
-        let flush = flush_of(config.flush_policy(usize::try_from(factor).unwrap_or(1)));
+        let flush = flush_of(config.flush_policy());
         let count = i32::try_from(histories.len()).unwrap_or(i32::MAX);
+
+        if let Some(min_insync) = usual_min_insync(&self.node.image(), factor)
+            && !topic.configs.contains_key(MIN_INSYNC_CONFIG)
+        {
+            let name = MIN_INSYNC_CONFIG.to_owned();
+            if let Some(layers) = &mut topic.layers {
+                layers.chosen.insert(name.clone(), min_insync.clone());
+            }
+            topic.configs.insert(name, min_insync);
+        }
 
         let has_level_5 = self.node.image().feature_level >= FeatureLevel::V5;
         if !has_level_5 {

@@ -57,8 +57,8 @@ fn is_single_node(core: &Core) -> bool {
     core.image().brokers.len() == 1
 }
 
-/// Whether a segment with records from `offset` on syncs before it acknowledges, as those of a single
-/// node do. The metadata still says so after a restart, and after brokers have joined.
+/// Whether a segment with records from `offset` on has one replica and syncs before it acknowledges,
+/// as those of a single node do. The metadata still says so after a restart, and after brokers have joined.
 fn syncs_before_ack(core: &Core, id: PartitionId, offset: Offset) -> bool {
     let image = core.image();
     let Some(partition) = image.partition(id) else {
@@ -70,7 +70,7 @@ fn syncs_before_ack(core: &Core, id: PartitionId, offset: Offset) -> bool {
         .iter()
         .rev()
         .take_while(|segment| segment.end.is_none_or(|end| end > offset))
-        .any(|segment| segment.flush == SegmentFlush::Always)
+        .any(|segment| segment.replicas.len() == 1 && segment.flush == SegmentFlush::Always)
 }
 
 // === impl Candidate ===

@@ -52,7 +52,7 @@ const SPARE_FILES: u64 = 64;
 const LOSS_ADVICE: &str = "Messages were lost. If the MQTT broker is Mosquitto, raise its max_queued_messages.\n\
     By default, it drops the messages for a subscriber or bridge that is 1,000 behind.";
 const SYNC_NOTE: &str = "\
-    By default, a single Mainstem node syncs to disk before it acknowledges; Kafka and Mosquitto do not.\n\
+    By default, Mainstem syncs to disk before it acknowledges; Kafka and Mosquitto do not.\n\
     For a like comparison, start the node with --set mainstem.flush=os.\n\
     A power cut can then lose about the last 30 s of acknowledged messages.";
 

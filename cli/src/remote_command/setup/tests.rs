@@ -446,17 +446,6 @@ fn a_change_of_configs_counts_as_a_loss_while_a_broker_is_silent() {
 }
 
 #[test]
-fn a_weak_durability_gets_a_warning() {
-    let warnings = plan("", "topics.t.replication_factor = 3")
-        .unwrap()
-        .warnings;
-    assert!(
-        warnings.len() == 1 && warnings[0].contains("min.insync.replicas stays 1"),
-        "{warnings:?}"
-    );
-}
-
-#[test]
 fn a_misspelt_principal_gets_a_warning() {
     let ann = "users.ann.role = 'device'\n";
     for (principal, count) in [("User: ann", 1), ("Role:Device", 1), ("User:ann", 0)] {

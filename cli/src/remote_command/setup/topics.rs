@@ -273,7 +273,7 @@ impl Planner<'_> {
             .iter()
             .filter(|(name, _)| !stored.contains_key(*name))
         {
-            self.new_topic(name, listed, &nodes[0]);
+            self.new_topic(name, listed);
             if nodes
                 .iter()
                 .any(|node| self.final_access(name, node) != mqtt_access(name, &node.old))
@@ -305,24 +305,8 @@ impl Planner<'_> {
             .is_some_and(|schema| schema.item.on_invalid == OnInvalid::DeadLetter)
     }
 
-    fn new_topic(
-        &mut self,
-        name: &str,
-        Listed { line, item }: &Listed<Topic>,
-        defaults: &Defaults,
-    ) {
+    fn new_topic(&mut self, name: &str, Listed { line, item }: &Listed<Topic>) {
         let file = self.file;
-        let layers = [&item.configs, &file.configs, &self.cluster.stored.configs];
-        if item.replication_factor >= Some(3)
-            && defaults.new.min_insync_replicas == 1
-            && !layers
-                .iter()
-                .any(|configs| configs.contains_key(MIN_INSYNC_CONFIG))
-        {
-            let text = "with a replication_factor, min.insync.replicas stays 1, so acks=all may store a \
-                        record on one broker only: set it to 2";
-            self.plan.warnings.push(file.at(*line, text));
-        }
         let route = file.routes.iter().find(|route| route.item.topic == name);
         let is_usual = route.is_some() && item.replication_factor.is_none();
         let origin = if self.takes_dead_letters(name) {

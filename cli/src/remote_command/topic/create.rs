@@ -72,18 +72,6 @@ pub(crate) fn rename_topic_configs(mut arguments: Vec<OsString>) -> Vec<OsString
     arguments
 }
 
-/// Whether a topic has enough replicas for `min.insync.replicas=2`, and has 1 although neither the
-/// topic nor the cluster sets that value.
-fn has_unchosen_min_insync(created: &TopicDetails) -> bool {
-    let mut configs = created.configs.iter().flatten();
-    created.topic.replication_factor >= 3
-        && configs.any(|config| {
-            config.name == "min.insync.replicas"
-                && config.value.as_deref() == Some("1")
-                && !matches!(config.source.as_str(), "topic" | "cluster")
-        })
-}
-
 impl CreateArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let mut configs = BTreeMap::new();
@@ -113,12 +101,6 @@ impl CreateArguments {
             topic,
         };
         let name = escape::value(&self.topic);
-        if outcome.topic.as_ref().is_some_and(has_unchosen_min_insync) {
-            output::warn(&format!(
-                "min.insync.replicas stays 1, so acks=all may store a record on one broker only; \
-                 raise it with `mainstem topic alter {name} min.insync.replicas=2`"
-            ));
-        }
         output::show(options, &outcome, |outcome| match &outcome.topic {
             Some(TopicDetails { topic, .. }) => vec![format!(
                 "created topic {name} with {} and replication factor {}",

@@ -259,6 +259,10 @@ pub(super) fn alter_configs(
     });
     if let Some(layers) = &mut layers {
         for (name, value) in chosen.cloned().unwrap_or_default() {
+            // The proposer may not have seen the cluster's value yet.
+            if name == MIN_INSYNC_CONFIG && cluster_outranks_choice(image, topic, &value) {
+                continue;
+            }
             layers.chosen.entry(name).or_insert(value);
         }
         layers.alter(set, delete, image.feature_level);
@@ -292,10 +296,44 @@ pub(super) fn alter_broker_configs(
         let brokers = image.broker_configs.clone();
         let ids: Vec<TopicId> = image.topics.values().copied().collect();
         for id in ids {
+            drop_outranked_choice(image, id)?;
             refresh_min_insync(topic_mut(image, id)?, &brokers);
         }
     }
     Ok(Applied::ConfigsAltered)
+}
+
+/// Returns whether the cluster's `min.insync.replicas` is above the broker's `choice` for a topic.
+/// From feature level 8, the choice then gives way, so that it never weakens what a user asks for.
+fn cluster_outranks_choice(image: &Image, topic: &Topic, choice: &str) -> bool {
+    if image.feature_level < FeatureLevel::V8 || topic.origin == TopicOrigin::Internal {
+        return false;
+    }
+
+    let count = |text: &str| text.trim().parse::<i32>().unwrap_or(1);
+    image
+        .broker_configs
+        .get(MIN_INSYNC_CONFIG)
+        .is_some_and(|cluster| count(cluster) > count(choice))
+}
+
+/// Removes the broker's choice of a topic's `min.insync.replicas`, if the cluster's value is higher.
+fn drop_outranked_choice(image: &mut Image, id: TopicId) -> Result<(), ApplyError> {
+    let topic = image.topic_by_id(id).ok_or(ApplyError::UnknownTopic)?;
+    let Some(mut layers) = topic.layers.as_deref().cloned() else {
+        return Ok(());
+    };
+    let Some(choice) = layers.chosen.remove(MIN_INSYNC_CONFIG) else {
+        return Ok(());
+    };
+    if !cluster_outranks_choice(image, topic, &choice) {
+        return Ok(());
+    }
+
+    let topic = topic_mut(image, id)?;
+    topic.configs = layers.merged().into_iter().collect();
+    topic.layers = Some(Arc::new(layers));
+    Ok(())
 }
 
 /// Applies [`Command::AlterPerBrokerConfigs`].

@@ -13,7 +13,8 @@ pub struct ConfigLayers {
     /// The configs that users have set.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub own: BTreeMap<String, String>,
-    /// The broker's choices, which apply where `own` has no value. Nothing changes or removes one.
+    /// The broker's choices, which apply where `own` has no value. Only a higher cluster-wide
+    /// `min.insync.replicas` removes one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub chosen: BTreeMap<String, String>,
     /// The chosen retentions that a user has deleted. Such a choice applies only while the broker's

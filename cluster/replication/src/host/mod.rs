@@ -33,6 +33,7 @@ mod disk;
 mod drain;
 mod failed;
 mod fence;
+mod flush;
 mod follow;
 mod hosted;
 mod lag;
@@ -121,6 +122,8 @@ struct HostInner {
     rolling: tokio::sync::Mutex<()>,
     /// The places for the rolls that the controller has ordered.
     ordered_rolls: Semaphore,
+    /// The led partitions that wait for a roll to their topic's flush policy.
+    stale_flush: Moved,
     /// The hook that runs before a roll moves a leadership to another broker.
     before_hand_over: OnceLock<HandOverHook>,
     /// The delay before a roll replaces a stalled follower.
@@ -179,6 +182,7 @@ impl Host {
             timers: timers(config),
             rolling: tokio::sync::Mutex::default(),
             ordered_rolls: Semaphore::new(roll::ORDERED_ROLLS_MAX),
+            stale_flush: Moved::default(),
             before_hand_over: OnceLock::new(),
             seal_backoff: Duration::from_millis(config.cluster.segment_seal_backoff_ms),
             hosted: DashMap::default(),

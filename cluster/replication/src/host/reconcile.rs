@@ -228,6 +228,7 @@ impl Host {
             hosted.set_led(None);
             return Ok(());
         }
+        self.tighten_flush(hosted, image, record).await;
         self.follow_chain(hosted, image, record).await?;
         self.follow_compaction(hosted, image, record).await;
         self.hold_if_recruited(hosted, record).await?;
@@ -239,6 +240,7 @@ impl Host {
         super::chain::report_clean_end(hosted, record);
         self.report_copies(hosted, image, record);
         hosted.state.lock().record = Some(record.clone());
+        self.check_flush_policy(hosted.id());
         self.notify_watchers(hosted.id());
         role
     }
@@ -386,11 +388,20 @@ impl Host {
         log.keep_parity(self.inner.policies.is_compacted(topic));
         log.set_tiered(topic.is_tiered());
         self.take_reservation(hosted, topic, record).await;
+        self.update_settings(hosted, topic, record).await;
+    }
+
+    pub(super) async fn update_settings(
+        &self,
+        hosted: &Hosted,
+        topic: &Topic,
+        record: &PartitionRecord,
+    ) {
         let settings = self.settings_of(topic, record);
         if hosted.state.lock().settings == settings {
             return;
         }
-        log.update_settings(settings).await;
+        hosted.log().update_settings(settings).await;
         hosted.state.lock().settings = settings;
     }
 

@@ -81,7 +81,7 @@ impl Registration<'_> {
     /// Makes the configuration file's `min.insync.replicas` the cluster-wide value, if the cluster
     /// has none yet. All brokers that lead, acknowledge and seal must use the same value.
     async fn share_min_insync(&self) -> Result<(), ReplicationError> {
-        let Some(configured) = self.config.topic.changed_value_of(MIN_INSYNC_CONFIG) else {
+        let Some(configured) = self.config.configured_value_of(MIN_INSYNC_CONFIG) else {
             return Ok(());
         };
 

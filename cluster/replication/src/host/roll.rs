@@ -541,7 +541,7 @@ fn first_isr(open: &SegmentRecord, replicas: &[Member]) -> Vec<Member> {
 
 /// Checks that the leader may begin a planned seal (R28) before the log is frozen, so that a roll
 /// that the state machine would reject does not block appends.
-fn may_freeze(hosted: &Hosted) -> Result<(), RollError> {
+pub(super) fn may_freeze(hosted: &Hosted) -> Result<(), RollError> {
     let state = hosted.state.lock();
     let leader = state
         .replica

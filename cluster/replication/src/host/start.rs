@@ -49,6 +49,10 @@ impl Host {
         let host = self.clone();
         self.spawn("log ends", async move { host.follow_ends().await });
         let host = self.clone();
+        self.spawn("flush policies", async move {
+            host.roll_for_flush_policies().await;
+        });
+        let host = self.clone();
         self.spawn("replication clock", async move { host.tick().await });
         let host = self.clone();
         self.spawn(

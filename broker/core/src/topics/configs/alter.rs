@@ -275,7 +275,7 @@ impl ConfigAdmin {
         // The metadata does not know the configuration file, so the file's value is stored in place
         // of a deletion.
         if let Some(at) = delete.iter().position(|name| name == MIN_INSYNC_CONFIG)
-            && let Some(configured) = self.node.config.topic.changed_value_of(MIN_INSYNC_CONFIG)
+            && let Some(configured) = self.node.config.configured_value_of(MIN_INSYNC_CONFIG)
         {
             set.insert(delete.remove(at), configured);
         }
