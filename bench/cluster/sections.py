@@ -61,8 +61,8 @@ SECTIONS = (
         "`min.insync.replicas=2`, at most 32 MiB under way. Batches of up to 1 MB, the library's default, then of up "
         "to 64 KiB. Then batches of 1 MB that are encoded ahead, five under way to each leader, so that hardly a "
         "client takes part. CPU is that of all brokers together, 1 GB is 10^9 bytes of record "
-        "values. The topic with 1 replica is in the same cluster and has the flush policy that 3 have by default "
-        "(`interval`). Ratios are those of the first column.",
+        "values. The topic with 1 replica is in the same cluster and has the default flush policy too. "
+        "Ratios are those of the first column.",
     ),
     section(
         "sustained",

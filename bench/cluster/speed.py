@@ -38,10 +38,7 @@ SECONDS_MIN = 1.5
 TOPICS = {
     OURS: ("mainstem", {}),
     OURS_OS: ("mainstem", {"configs": {"mainstem.flush": "os"}}),
-    OURS_ONE: (
-        "mainstem",
-        {"replicas": 1, "configs": {"mainstem.flush": "interval", "min.insync.replicas": "1"}},
-    ),
+    OURS_ONE: ("mainstem", {"replicas": 1, "configs": {"min.insync.replicas": "1"}}),
     KAFKA: ("kafka", {}),
 }
 
