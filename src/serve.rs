@@ -122,6 +122,7 @@ pub(crate) async fn serve(
     if let Ok(space) = env.fs.space(&config.data_dir) {
         config.fit_to_disk(space.total);
     }
+    config.fit_to_memory(mainstem_process::memory::limit_bytes());
 
     let deps = NodeDeps::load(env, Arc::new(config), StoreKind::RocksDb).await?;
     let mut restart = Restart::new(&deps.registry)?;

@@ -116,6 +116,7 @@ fn show(arguments: &ShowArguments) -> Option<String> {
     if let Some(count) = workers() {
         config.fit_to_workers(count.get());
     }
+    config.fit_to_memory(memory::limit_bytes());
     config.mqtt.connections_max = mqtt_connections_max(&config, files_max(), memory::limit_bytes());
 
     let mut keys: Vec<&BrokerKey> = broker_keys().iter().collect();

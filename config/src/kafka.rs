@@ -254,7 +254,12 @@ pub(crate) mod group {
             /// With `cluster.listen` or `cluster.seeds` the default is 30. Kafka's default is 50.
             "offsets.topic.num.partitions" => offsets_partitions: i32 = 16, Int, ints(1, 10_000);
             /// Minutes that the committed offsets of an empty group are retained.
-            "offsets.retention.minutes" => offsets_retention_minutes: i64 = 10_080, Int, int_from(1);
+            "offsets.retention.minutes" => offsets_retention_minutes: i64 = 525_600, Int, int_from(1);
+            /// The maximum number of groups that a node coordinates. At the limit, consumer groups
+            /// that have been unused for over 7 days are deleted, oldest first, unless
+            /// `offsets.retention.minutes` is set. If none can be deleted, new groups are rejected.
+            /// Unless the key is set, it is at most one for each 8 KiB of the node's memory.
+            "mainstem.groups.max" => groups_max: usize = 1_000_000, Int, int_from(1);
             /// The maximum size in bytes of the metadata attached to a committed offset.
             "offset.metadata.max.bytes" => offset_metadata_bytes_max: usize = 4096, Int, int_from(0);
             /// Milliseconds between checks for expired offsets.

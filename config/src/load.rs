@@ -338,6 +338,7 @@ impl Loader {
         self.config.settle();
         self.config.explicit.0.extend(self.places.keys());
         self.config.fit_internal_topics();
+        self.config.fit_v3_expiry();
         if !self.places.contains_key(INTERVAL_KEY) && self.places.contains_key(KAFKA_INTERVAL_KEY) {
             self.config.topic.take_kafka_interval();
             self.inherit_place(INTERVAL_KEY, KAFKA_INTERVAL_KEY);

@@ -112,14 +112,19 @@ section! {
         /// The maximum keep alive in seconds. An MQTT 5 client that requests a longer one, or none,
         /// is assigned this value.
         "mqtt.max.keepalive" => keep_alive_s_max: u16 = 3600, Int, ints(1, 65_535);
-        /// The maximum session expiry interval in seconds. Longer intervals are reduced to this
-        /// value.
-        "mqtt.max.session.expiry.interval" => session_expiry_s_max: u32 = 604_800, Long,
+        /// The maximum session expiry interval of an MQTT 5 client in seconds. Longer intervals are
+        /// reduced to this value.
+        "mqtt.max.session.expiry.interval" => session_expiry_s_max: u32 = 31_536_000, Long,
             ints(0, u32::MAX as i128);
         /// Seconds that an MQTT 3 persistent session (clean session off) is kept after its client
-        /// disconnects.
-        "mqtt.persistent.client.expiration" => v3_session_expiry_s: u32 = 604_800, Long,
+        /// disconnects. Unless the key is set, it is at most `mqtt.max.session.expiry.interval`.
+        "mqtt.persistent.client.expiration" => v3_session_expiry_s: u32 = 31_536_000, Long,
             ints(0, u32::MAX as i128);
+        /// The maximum number of sessions in a node's memory, which holds the stored sessions of
+        /// the whole cluster. At the limit, sessions that have been offline for over 7 days end,
+        /// oldest first, unless a key for session expiry is set. If none can end, new sessions are
+        /// rejected. Unless the key is set, it is at most one for each KiB of the node's memory.
+        "mqtt.max.sessions" => sessions_max: usize = 5_000_000, Int, int_from(1);
         /// The maximum number of QoS 2 messages per client that await a PUBREL; a client that
         /// exceeds it is disconnected. A value below `mqtt.receive.maximum` counts as that.
         "mqtt.max.awaiting.rel" => awaiting_rel_max: u16 = 65_535, Int, ints(1, 65_535);

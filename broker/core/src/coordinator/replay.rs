@@ -12,7 +12,7 @@ use mainstem_log::{Partition, Read, ReadError};
 use mainstem_metadata::PartitionRecord;
 use mainstem_record::{
     BatchError, BatchHeader, Batches, ControlType, LeaderEpoch, Offset, PartitionIndex, ProducerId,
-    control_type, records,
+    TimestampMs, control_type, records,
 };
 use mainstem_replication::NotLed;
 use tokio::sync::Notify;
@@ -54,6 +54,7 @@ pub struct Position {
 /// A record during replay.
 pub struct ReplayRecord<'a> {
     pub offset: Offset,
+    pub timestamp: TimestampMs,
     pub key: &'a [u8],
     /// `None` for a tombstone.
     pub value: Option<&'a [u8]>,
@@ -471,6 +472,7 @@ impl InternalTopic {
             {
                 each(ReplayRecord {
                     offset: record.offset,
+                    timestamp: record.timestamp,
                     key,
                     value: record.value,
                     batch: kind,

@@ -27,9 +27,9 @@ async fn flood(node: &Node, session: &Session, qos: QoS, count: usize) {
 }
 
 #[test]
-fn mqtt_3_sessions_and_their_messages_last_as_long_as_any_session() {
+fn sessions_of_both_versions_outlast_their_messages() {
     let mqtt = Config::default().mqtt;
-    assert_eq!(mqtt.session_expiry_s_max, 7 * 24 * 3600);
+    assert_eq!(mqtt.session_expiry_s_max, 365 * 24 * 3600);
     assert_eq!(mqtt.v3_session_expiry_s, mqtt.session_expiry_s_max);
     assert_eq!(mqtt.created_topic_retention_ms, 7 * 24 * 3600 * 1000);
 }

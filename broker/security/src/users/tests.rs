@@ -273,6 +273,7 @@ async fn a_copy_within_compacted_segments_takes_no_missing_user_for_removed() {
     local.apply(&ReplayRecord {
         batch: mainstem_broker_core::coordinator::BatchKind::Plain,
         offset: Offset(20),
+        timestamp: mainstem_record::TimestampMs(0),
         key: &key,
         value: None,
     });

@@ -33,7 +33,10 @@ async fn version_5_is_told_what_was_agreed() {
         .await;
     let (first, body) = client.packet().await;
     assert_eq!((first, body[0], body[1]), (0x20, 0, 0));
-    assert_eq!(property(&body, 0x11), Some(&604_800u32.to_be_bytes()[..]));
+    assert_eq!(
+        property(&body, 0x11),
+        Some(&31_536_000u32.to_be_bytes()[..])
+    );
     assert_eq!(property(&body, 0x13), Some(&3600u16.to_be_bytes()[..]));
     assert_eq!(property(&body, 0x21), Some(&1024u16.to_be_bytes()[..]));
     assert_eq!(property(&body, 0x22), Some(&10u16.to_be_bytes()[..]));

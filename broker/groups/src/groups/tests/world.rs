@@ -20,7 +20,7 @@ use mainstem_broker_core::{
 use mainstem_config::GroupConfig;
 use mainstem_env::{BoxFuture, Clock, Env, SeededRandom};
 use mainstem_record::{
-    BrokerId, ControlType, LeaderEpoch, Offset, PartitionId, PartitionIndex, TopicId,
+    BrokerId, ControlType, LeaderEpoch, Offset, PartitionId, PartitionIndex, TimestampMs, TopicId,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -223,6 +223,7 @@ impl TestWorld {
             if group_of(&record.key).is_none_or(|group| self.partition_of(&group) == index) {
                 each(ReplayRecord {
                     offset: Offset(offset as i64),
+                    timestamp: TimestampMs(0),
                     key: &record.key,
                     value: record.value.as_deref(),
                     batch: *batch,
