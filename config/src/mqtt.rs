@@ -196,9 +196,10 @@ section! {
         /// The `retention.ms` of topics auto-created by MQTT publishes; -1: no limit.
         "mqtt.created.topic.retention.ms" => created_topic_retention_ms: i64 = 604_800_000, Long,
             long_from(-1);
-        /// The maximum percentage of the disk that topics auto-created by MQTT publishes may use in
-        /// total. The oldest segments are deleted first. A topic is exempt once its `retention.bytes` is
-        /// set or its `retention.ms` is raised.
+        /// The percentage of the disk that topics auto-created by MQTT publishes share. Beyond it, the
+        /// largest lose their oldest QoS 0 messages, and their publishers wait if the disk is nearly
+        /// full. If the key is set, they lose acknowledged records too, and no publisher waits. A topic
+        /// is exempt once its `retention.bytes` is set or its `retention.ms` is raised.
         "mqtt.created.topics.disk.percent" => created_topics_disk_percent: u8 = 20, Int, ints(1, 100);
         /// Milliseconds for which the publishes of clients that send at most ten packets a second may
         /// wait, so that they share a wake-up and a batch; 0 never waits. In a cluster, their
