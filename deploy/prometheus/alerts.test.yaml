@@ -281,6 +281,26 @@ tests:
               runbook_url: file:///usr/share/doc/mainstem/docs/tasks/recovery.md#full-or-slow-disk
       - {eval_time: 14m, alertname: MainstemDiskFull, exp_alerts: []}
 
+  - name: The publishers of one topic wait on a nearly full disk
+    interval: 1m
+    input_series:
+      - series: mainstem_log_out_of_space{job="mainstem", instance="a"}
+        values: 0x20
+      - series: mainstem_log_out_of_space{job="mainstem", instance="a", topic="camera"}
+        values: _x5 1 1 1
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: MainstemDiskFull
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a, topic: camera}
+            exp_annotations:
+              summary: >-
+                Node a rejects records for topic camera because its disk is nearly full.
+                Limit the topic with `mainstem topic alter camera retention.bytes=SIZE`.
+              description: See "Full or slow disk" in Mainstem's docs/tasks/recovery.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/recovery.md#full-or-slow-disk
+      - {eval_time: 14m, alertname: MainstemDiskFull, exp_alerts: []}
+
   - name: A disk stalls for a minute
     interval: 1m
     input_series:

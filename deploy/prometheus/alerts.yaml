@@ -145,13 +145,18 @@ groups:
           description: See "Disk space" in Mainstem's docs/reference/alerts.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#disk-space
 
-      # Around the limit the gauge flaps, as retention frees space and producers take it.
+      # Around the limit the gauge flaps, as retention frees space and producers take it. A topic whose publishers wait
+      # on a nearly full disk has a series of its own.
       - alert: MainstemDiskFull
         expr: max_over_time(mainstem_log_out_of_space[5m]) == 1
         labels:
           severity: critical
         annotations:
-          summary: "Node {{ $labels.instance }} rejects records because its disk is full."
+          summary: >-
+            Node {{ $labels.instance }} rejects records
+            {{ if $labels.topic }}for topic {{ $labels.topic }} because its disk is nearly full.
+            Limit the topic with `mainstem topic alter {{ $labels.topic }} retention.bytes=SIZE`.
+            {{- else }}because its disk is full.{{ end }}
           description: See "Full or slow disk" in Mainstem's docs/tasks/recovery.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/tasks/recovery.md#full-or-slow-disk
 
