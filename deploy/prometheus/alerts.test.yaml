@@ -462,6 +462,8 @@ tests:
         values: 0+50x30
       - series: mainstem_mqtt_dropped_total{job="mainstem", instance="a", reason="header"}
         values: 0+50x30
+      - series: mainstem_mqtt_dropped_total{job="mainstem", instance="a", reason="maybe_missed"}
+        values: 0+50x30
     alert_rule_test:
       - {eval_time: 9m, alertname: MainstemMqttMessagesDropped, exp_alerts: []}
       - eval_time: 11m

@@ -260,8 +260,9 @@ groups:
           runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#torn-transactions
 
       # The publisher asked for an expiry, the operator for `qos0_lag`, and `header` drops only a header.
+      # The records of `maybe_missed` may all have been for other devices.
       - alert: MainstemMqttMessagesDropped
-        expr: sum by (job, namespace, reason) (increase(mainstem_mqtt_dropped_total{reason!~"expired|header|qos0_lag"}[10m])) > 0
+        expr: sum by (job, namespace, reason) (increase(mainstem_mqtt_dropped_total{reason!~"expired|header|maybe_missed|qos0_lag"}[10m])) > 0
         labels:
           severity: warning
         annotations:
