@@ -102,7 +102,8 @@ topic_table! {
     /// record of each key; both; or, if empty, neither.
     "cleanup.policy" / Some("log.cleanup.policy") => cleanup: CleanupPolicy = CleanupPolicy::DELETE,
         List, Allowed::Any("delete, compact, both separated by a comma, or empty");
-    /// Milliseconds that records are retained; -1: no limit. The broker also accepts Kafka's
+    /// Milliseconds that records are retained; -1: no limit. The time counts from a segment's newest
+    /// timestamp, or from its last write or restore if that is later. The broker also accepts Kafka's
     /// `log.retention.minutes` and `log.retention.hours`; the finest unit that is set wins.
     "retention.ms" / Some("log.retention.ms") => retention_ms: i64 = 604_800_000, Long, long_from(-1);
     /// Bytes retained per partition; negative: no limit.
@@ -157,7 +158,8 @@ topic_table! {
     /// `mainstem cluster config`.
     "min.insync.replicas" / Some("min.insync.replicas") => min_insync_replicas: i32 = 1, Int,
         int_from(1);
-    /// Milliseconds that a tombstone is retained after compaction first sees it.
+    /// Milliseconds that a tombstone is retained after compaction first sees it. Internal topics
+    /// retain their tombstones for at least two hours.
     "delete.retention.ms" / Some("log.cleaner.delete.retention.ms") => delete_retention_ms: i64 =
         86_400_000, Long, long_from(0);
     /// The ratio of uncompacted (dirty) bytes above which a partition is compacted.

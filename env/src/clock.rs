@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{BoxFuture, Timeline};
+use crate::{BoxFuture, ClockStep, Timeline};
 
 /// A monotonic clock, a wall clock and timers.
 pub trait Clock: Send + Sync {
@@ -36,10 +36,16 @@ pub trait Clock: Send + Sync {
         Timeline::at(self.wall_ms())
     }
 
-    /// The timeline by which data is deleted. Just after a start it leaves out the time for which the cluster seems
-    /// to have been switched off, because the clock may be ahead and about to be corrected.
+    /// The timeline by which data is deleted. A downtime of the whole cluster counts as at most a
+    /// day, and the [`Clock::unconfirmed_jump`] does not count at all.
     fn deletion_timeline(&self) -> Timeline {
         self.timeline()
+    }
+
+    /// Returns the time for which the cluster seems to have been switched off, just after a start.
+    /// The clock may be ahead, and about to be corrected.
+    fn unconfirmed_jump(&self) -> Option<ClockStep> {
+        None
     }
 
     /// Describes a fault of the host's clock for operators. Returns `None` if there is no fault.

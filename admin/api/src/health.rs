@@ -135,12 +135,12 @@ fn last_clock_step(time: &Timeline) -> Option<String> {
 
 /// Describes the time since the cluster's last run, while that time deletes nothing yet.
 fn unconfirmed_clock_jump(env: &mainstem_env::Env) -> Option<String> {
-    let deletion_time = env.deletion_timeline();
-    let jump = deletion_time.steps().as_slice().last()?;
+    let jump = env.clock.unconfirmed_jump()?;
     let hours = jump.to_ms.saturating_sub(jump.from_ms) / 3_600_000;
-    (env.timeline().steps() != deletion_time.steps()).then(|| {
-        format!("By the clock, the cluster was off for {hours} h; retention will count that time soon, unless the clock is set back")
-    })
+    Some(format!(
+        "By the clock, the cluster was off for {hours} h; retention will soon count up to a day of \
+         that time, or all of it below feature level 8, unless the clock is set back"
+    ))
 }
 
 async fn status_of(admin: Arc<Admin>, node: BrokerId) -> Result<Status, String> {

@@ -38,9 +38,17 @@ pub struct ClusterClock {
     /// The number of recorded steps that the origin includes; `None` until the time is known. The lock is
     /// held while the origin changes, so other nodes are told a matching pair.
     steps_taken: Mutex<Option<u64>>,
-    /// The steps by which data is deleted while a jump at the start is unconfirmed. The jump is the
-    /// last of the steps. This lock is taken before the lock of `steps`.
-    unconfirmed_steps: Mutex<Option<ClockSteps>>,
+    /// This lock is taken before the lock of `steps`.
+    deletion_steps: Mutex<DeletionSteps>,
+}
+
+/// The steps by which data is deleted.
+#[derive(Default)]
+struct DeletionSteps {
+    /// The steps of the clock, and the recorded downtimes.
+    recorded: ClockSteps,
+    /// The steps that apply instead while a jump at the start is unconfirmed. The jump is the last.
+    unconfirmed: Option<ClockSteps>,
 }
 
 // === impl ClusterClock ===
@@ -59,7 +67,7 @@ impl ClusterClock {
             steps: RwLock::default(),
             fault: Mutex::new(None),
             steps_taken: Mutex::new(None),
-            unconfirmed_steps: Mutex::new(None),
+            deletion_steps: Mutex::default(),
         }
     }
 
@@ -87,11 +95,21 @@ impl ClusterClock {
     }
 
     /// Sets the origin together with the `steps` that have led there, so that no reader sees one
-    /// without the other.
-    pub(crate) fn step(&self, origin_ms: i64, steps_taken: u64, steps: ClockSteps) {
+    /// without the other. `with_downtimes` has the same steps, and the downtimes between them.
+    pub(crate) fn step(
+        &self,
+        origin_ms: i64,
+        steps_taken: u64,
+        steps: ClockSteps,
+        with_downtimes: ClockSteps,
+    ) {
         // A clock that has been set needs no further confirmation.
-        let mut unconfirmed = self.unconfirmed_steps.lock();
-        *unconfirmed = None;
+        let mut deletion_steps = self.deletion_steps.lock();
+        *deletion_steps = DeletionSteps {
+            recorded: with_downtimes,
+            unconfirmed: None,
+        };
+
         let mut published = self.steps.write();
         self.has_steps
             .store(!steps.as_slice().is_empty(), Ordering::Release);
@@ -101,21 +119,20 @@ impl ClusterClock {
 
     /// Keeps `jump` from deleting data until the next step, or until [`Self::confirm_jump`].
     pub(crate) fn distrust_jump(&self, jump: ClockStep) {
-        let mut unconfirmed = self.unconfirmed_steps.lock();
-        let steps = [self.steps.read().as_slice(), &[jump]].concat();
+        let mut deletion_steps = self.deletion_steps.lock();
+        let steps = [deletion_steps.recorded.as_slice(), &[jump]].concat();
         let is_truncated = steps.len() > CLOCK_STEPS_MAX;
-        *unconfirmed = Some(ClockSteps::new(steps, is_truncated));
+        deletion_steps.unconfirmed = Some(ClockSteps::new(steps, is_truncated));
     }
 
-    /// The jump at the start, while it is unconfirmed.
-    pub(crate) fn unconfirmed_jump(&self) -> Option<ClockStep> {
-        let unconfirmed = self.unconfirmed_steps.lock();
-        unconfirmed.as_ref()?.as_slice().last().copied()
+    /// Replaces the steps by which data is deleted, after a downtime was recorded.
+    pub(crate) fn set_downtimes(&self, with_downtimes: ClockSteps) {
+        self.deletion_steps.lock().recorded = with_downtimes;
     }
 
-    /// Lets the jump at the start count as time that has passed.
+    /// Lets the jump at the start count as time that has passed, except for a recorded downtime.
     pub(crate) fn confirm_jump(&self) {
-        *self.unconfirmed_steps.lock() = None;
+        self.deletion_steps.lock().unconfirmed = None;
     }
 
     /// Moves to the origin of the other nodes, without a step. A leap forward is time that this
@@ -202,10 +219,19 @@ impl Clock for ClusterClock {
 
     fn deletion_timeline(&self) -> Timeline {
         // The lock is held while the time is read, so that no step comes between.
-        match &*self.unconfirmed_steps.lock() {
-            Some(steps) => Timeline::new(self.wall_ms(), steps.clone()),
-            None => self.timeline(),
-        }
+        let deletion_steps = self.deletion_steps.lock();
+        let DeletionSteps {
+            recorded,
+            unconfirmed,
+        } = &*deletion_steps;
+        let steps = unconfirmed.as_ref().unwrap_or(recorded);
+        Timeline::new(self.wall_ms(), steps.clone())
+    }
+
+    fn unconfirmed_jump(&self) -> Option<ClockStep> {
+        let deletion_steps = self.deletion_steps.lock();
+        let steps = deletion_steps.unconfirmed.as_ref()?;
+        steps.as_slice().last().copied()
     }
 
     fn fault(&self) -> Option<String> {

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use mainstem_env::{Clock, ClockStep, ClockSteps, Env, metric};
-use mainstem_metadata::{CLOCK_STEPS_MAX, Command, FeatureLevel, Image, Metadata};
+use mainstem_metadata::{CLOCK_STEPS_MAX, Command, Downtime, FeatureLevel, Image, Metadata};
 use mainstem_peers::{Peers, Service};
 use prometheus::{Gauge, IntCounter, Registry};
 use tokio::sync::oneshot;
@@ -51,6 +51,8 @@ struct TimekeeperTask {
     metadata: Metadata,
     /// The number of the metadata's steps that the clock has taken.
     steps_taken: u64,
+    /// The newest of the metadata's downtimes that the clock has taken.
+    downtime_taken: Option<Downtime>,
     /// The steps below feature level 4, which only this process knows. They precede the metadata's.
     unrecorded: Vec<ClockStep>,
     /// The monotonic time from which a jump at the start counts as time that has passed.
@@ -80,7 +82,8 @@ impl Timekeeper {
     }
 
     /// Waits until a majority of the voters has told its time, and returns the clock, which is then kept.
-    /// After a start long past the last recorded time, that jump deletes nothing for `confirmation_wait`.
+    /// After a start long past the last recorded time, that jump deletes nothing for `confirmation_wait`,
+    /// and then counts as at most a day.
     ///
     /// # Errors
     /// A metric cannot be registered.
@@ -104,6 +107,7 @@ impl Timekeeper {
             peers: self.peers.clone(),
             metadata: metadata.clone(),
             steps_taken: 0,
+            downtime_taken: None,
             unrecorded: Vec::new(),
             confirm_at: Duration::ZERO,
             skew_seconds,
@@ -111,8 +115,8 @@ impl Timekeeper {
         };
 
         let others = keeping.settle().await;
-        keeping.follow_hosts(&others).await;
         keeping.distrust_long_jump(&others, confirmation_wait);
+        keeping.follow_hosts(&others).await;
 
         let running = self.host.start("clock", keeping.run(self.stop.clone()));
         *self.stopped.lock() = Some(running);
@@ -204,25 +208,64 @@ impl TimekeeperTask {
             tracing::warn!(
                 off_seconds = to_ms.saturating_sub(from_ms) / 1000,
                 wait_seconds = wait.as_secs(),
-                "by the clock, the cluster was switched off for a long time; retention counts that time \
-                 after a wait, so correct the clock now if it is ahead"
+                "by the clock, the cluster was switched off for a long time; after a wait, retention \
+                 counts up to a day of that time, or all of it below feature level 8, so correct the \
+                 clock now if it is ahead"
             );
         }
     }
 
     /// Lets the jump at the start count once the wait is over, at this node or at a node that has
     /// recorded the time since.
-    fn confirm_jump_if_due(&self) {
+    async fn confirm_jump_if_due(&mut self) {
         let Some(jump) = self.clock.unconfirmed_jump() else {
             return;
         };
-        let seen_ms = self.metadata.image().clock.seen_ms;
-        let is_recorded =
-            seen_ms.is_some_and(|seen_ms| jump.to_ms.saturating_sub(seen_ms) < SUSPECT_JUMP_MS_MIN);
+
         // A host whose clock has just been set is about to correct the cluster's time.
         let is_due = self.host.now() >= self.confirm_at && self.skew_ms().is_none();
-        if is_recorded || is_due {
+        let is_capped = is_due && self.record_downtime(jump.to_ms).await;
+
+        let image = self.metadata.image();
+        let is_recent = |seen_ms: i64| jump.to_ms.saturating_sub(seen_ms) < SUSPECT_JUMP_MS_MIN;
+        let is_recorded = image.clock.seen_ms.is_some_and(is_recent);
+        // A new step ends the wait when it is taken.
+        if (is_capped || is_recorded) && image.clock.steps_total == self.steps_taken {
+            self.take_downtimes(&image);
             self.clock.confirm_jump();
+        }
+    }
+
+    /// Records the downtime before `started_ms`, if that is longer than a day. Returns false if the
+    /// record is still missing. The cluster must record no later time until then, because a later
+    /// time would hide the downtime.
+    async fn record_downtime(&self, started_ms: i64) -> bool {
+        let is_missing = || {
+            let image = self.metadata.image();
+            image.feature_level >= FeatureLevel::V8
+                && image.clock.downtime_until(started_ms).is_some()
+        };
+        if !is_missing() {
+            return true;
+        }
+
+        let command = Command::RecordDowntime {
+            expected_steps: self.steps_taken,
+            started_ms,
+        };
+        if let Err(error) = self.metadata.propose(command).await {
+            tracing::debug!(%error, "failed to record the downtime; will retry");
+        }
+        !is_missing()
+    }
+
+    /// Leaves the downtimes of `image` out of the ages by which data is deleted.
+    fn take_downtimes(&mut self, image: &Image) {
+        let newest = image.clock.downtimes.back().copied();
+        if newest != self.downtime_taken && image.clock.steps_total == self.steps_taken {
+            self.downtime_taken = newest;
+            let steps = self.timeline_steps(image.clock.steps_and_downtimes());
+            self.clock.set_downtimes(steps);
         }
     }
 
@@ -284,7 +327,8 @@ impl TimekeeperTask {
                 next_comparison = self.host.now() + COMPARE_INTERVAL;
             }
             self.report_skew();
-            self.confirm_jump_if_due();
+            self.take_downtimes(&self.metadata.image());
+            self.confirm_jump_if_due().await;
         }
     }
 
@@ -331,8 +375,16 @@ impl TimekeeperTask {
             to_ms: target_ms.saturating_add(monotonic_ms),
         };
         if can_record {
+            let undone = self.undone_jump(step);
+            if let Some(jump) = self.clock.unconfirmed_jump() {
+                let started_ms = undone.map_or(jump.to_ms, |undone| undone.from_ms);
+                if !self.record_downtime(started_ms).await {
+                    return;
+                }
+            }
+
             // The step itself follows at the next comparison.
-            let step = self.undone_jump(step).unwrap_or(step);
+            let step = undone.unwrap_or(step);
             self.record(Some(step.from_ms), step.to_ms).await;
             self.take_recorded_steps();
             return;
@@ -391,20 +443,24 @@ impl TimekeeperTask {
         true
     }
 
-    /// Sets the clock, with the steps of `image`.
+    /// Sets the clock, with the steps and downtimes of `image`.
     fn step_to(&self, origin_ms: i64, image: &Image) {
-        let recorded = image
-            .clock
-            .steps
-            .iter()
-            .map(|&(from_ms, to_ms)| ClockStep { from_ms, to_ms });
-        let steps: Vec<_> = self.unrecorded.iter().copied().chain(recorded).collect();
-        let is_truncated = steps.len() >= CLOCK_STEPS_MAX;
         self.clock.step(
             origin_ms,
             self.steps_taken,
-            ClockSteps::new(steps, is_truncated),
+            self.timeline_steps(image.clock.steps.iter().copied()),
+            self.timeline_steps(image.clock.steps_and_downtimes()),
         );
+    }
+
+    /// Returns the steps that only this process knows, followed by `recorded`.
+    fn timeline_steps(&self, recorded: impl IntoIterator<Item = (i64, i64)>) -> ClockSteps {
+        let recorded = recorded
+            .into_iter()
+            .map(|(from_ms, to_ms)| ClockStep { from_ms, to_ms });
+        let steps: Vec<_> = self.unrecorded.iter().copied().chain(recorded).collect();
+        let is_truncated = steps.len() >= CLOCK_STEPS_MAX;
+        ClockSteps::new(steps, is_truncated)
     }
 
     fn report_step(&self, step: ClockStep) {

@@ -8,6 +8,8 @@
 //! A node that starts takes the time of the running nodes. If none runs, the node takes the time of
 //! the hosts, so the time for which a cluster was switched off does count. A long time without
 //! power deletes data only after a wait, in which a time service can correct a clock that is ahead.
+//! Even then it ages records, sessions and offsets by at most a day, because the rest is committed
+//! to the metadata as a *downtime*, which [`mainstem_env::Clock::deletion_timeline`] leaves out.
 //!
 //! ```text
 //!   clock.rs      the clock that the node's parts read

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::{
-    clock::{CLOCK_STEPS_MAX, ClockRecord},
+    clock::{CLOCK_STEPS_MAX, ClockRecord, Downtime},
     config_layers::ConfigLayers,
     disk::{DiskFault, DiskState},
     gaps::{Gaps, InnerGaps, RestorePoint, ThinnedRange},

@@ -58,10 +58,10 @@ pub use feature_level::FeatureLevel;
 pub use identity::Identity;
 pub use image::{
     Assignment, Broker, BrokerAttributes, CLOCK_STEPS_MAX, ClockRecord, Compaction, Complete,
-    ConfigLayers, DiskFault, DiskState, Endpoint, EpochEnd, Gaps, Holdings, Hole, Image, InnerGaps,
-    ManifestRef, NO_END, PRESENCE_TOPIC, PartitionRecord, RestorePoint, RestoreState, Roles, Route,
-    RouteTarget, SegmentFlush, SegmentRecord, SegmentState, Sideline, TIER_HOLES_MAX, ThinnedRange,
-    TierRecord, TierState, Topic, TopicOrigin,
+    ConfigLayers, DiskFault, DiskState, Downtime, Endpoint, EpochEnd, Gaps, Holdings, Hole, Image,
+    InnerGaps, ManifestRef, NO_END, PRESENCE_TOPIC, PartitionRecord, RestorePoint, RestoreState,
+    Roles, Route, RouteTarget, SegmentFlush, SegmentRecord, SegmentState, Sideline, TIER_HOLES_MAX,
+    ThinnedRange, TierRecord, TierState, Topic, TopicOrigin,
 };
 pub use incarnation::{Claim, INCARNATION_FILE, IncarnationFile};
 pub use quorum::{Leadership, QuorumContact, QuorumMember, QuorumStatus};

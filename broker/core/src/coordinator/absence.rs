@@ -17,8 +17,8 @@ use super::{InternalTopic, replay::compacted_end};
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval during a long absence, so that a returning node stops before clients find it.
 const ABSENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The shortest absence that counts, so that a very low `delete.retention.ms` restarts no node that
-/// merely lags.
+/// The shortest absence that counts. Internal topics keep their tombstones for at least twice as
+/// long, so a shorter absence misses none.
 const ABSENCE_MIN: Duration = Duration::from_secs(3600);
 
 /// The last check at which a follower had read everything that was compacted.

@@ -66,6 +66,7 @@ async fn a_seal_that_somebody_else_decided_is_followed() {
         end: info.end,
         bytes: info.bytes,
         max_timestamp: info.max_timestamp,
+        stored_ms: None,
         digest: None,
         durable: vec![me],
         next,

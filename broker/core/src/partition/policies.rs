@@ -20,6 +20,10 @@ const INTERNAL_SEGMENT_PART: u64 = 256;
 const MQTT_SEGMENT_PART: u64 = 40;
 /// The lower bound of a segment size that is derived from the disk size.
 const FITTED_SEGMENT_BYTES_MIN: u64 = 1 << 20;
+/// The lower bound of `delete.retention.ms` in an internal topic. Every node follows those topics,
+/// and one that misses a tombstone keeps the deleted state. A node restarts itself only after an
+/// absence of over an hour (`coordinator::absence`).
+const INTERNAL_DELETE_RETENTION_MS_MIN: i64 = 2 * 3_600_000;
 
 /// Resolves the configs of topics.
 pub(crate) struct TopicConfigs {
@@ -94,7 +98,13 @@ impl TopicConfigs {
             defaults.cleanup = CleanupPolicy::COMPACT;
         }
         let overrides = overrides.map(|(key, value)| (key.as_str(), value.as_str()));
-        TopicConfig::resolve(&defaults, overrides)
+        let mut config = TopicConfig::resolve(&defaults, overrides);
+        if is_internal {
+            config.delete_retention_ms = config
+                .delete_retention_ms
+                .max(INTERNAL_DELETE_RETENTION_MS_MIN);
+        }
+        config
     }
 
     /// Returns the defaults of topic configs. The cluster's defaults override the node's

@@ -172,6 +172,9 @@ impl TopicAdmin {
             layers.reset.clear();
         }
 
+        let has_level_8 = has_level_5 && self.node.image().feature_level >= FeatureLevel::V8;
+        let restored_ms = has_level_8.then(|| self.node.env.wall_ms());
+
         for attempt in 1.. {
             let segments = self.first_segments(count, factor, &Replicas::Count(factor), flush)?;
             let placed = segments
@@ -185,6 +188,7 @@ impl TopicAdmin {
                     tier: history.tier.clone(),
                     sealed: history.sealed.clone(),
                     records_end: has_level_5.then_some(history.records_end),
+                    restored_ms,
                 });
             topic.partitions = placed.collect();
 

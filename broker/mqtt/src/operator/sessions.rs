@@ -175,7 +175,7 @@ impl SessionAdmin {
         (!is_over).then_some(View {
             entry,
             node,
-            time: self.core.env.timeline(),
+            time: self.core.env.deletion_timeline(),
         })
     }
 

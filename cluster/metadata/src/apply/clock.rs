@@ -1,4 +1,4 @@
-//! Applies the commands that record the cluster's time and clock steps.
+//! Applies the commands that record the cluster's time, clock steps and downtimes.
 
 use super::security;
 use crate::{
@@ -40,6 +40,22 @@ pub(super) fn record(
     Ok(Applied::ClockRecorded)
 }
 
+/// Applies [`Command::RecordDowntime`](crate::Command::RecordDowntime). The start becomes the last
+/// recorded time, so the commands of nodes that have started together record one downtime.
+pub(super) fn record_downtime(image: &mut Image, expected_steps: u64, started_ms: i64) -> Applied {
+    let clock = &mut image.clock;
+    if clock.steps_total == expected_steps
+        && let Some(downtime) = clock.downtime_until(started_ms)
+    {
+        if clock.downtimes.len() == CLOCK_STEPS_MAX {
+            clock.downtimes.pop_front();
+        }
+        clock.downtimes.push_back(downtime);
+        clock.seen_ms = Some(started_ms);
+    }
+    Applied::ClockRecorded
+}
+
 /// Applies [`Command::RestoreClockSteps`](crate::Command::RestoreClockSteps). A resumed restore
 /// changes nothing.
 pub(super) fn restore(image: &mut Image, steps: &[(i64, i64)], now_ms: i64) -> Applied {
@@ -78,6 +94,39 @@ mod tests {
         }
         assert_eq!(Vec::from_iter(image.clock.steps.clone()), [(110, 9_000)]);
         assert_eq!(image.security.bans[&banned], Some(9_040));
+        let bytes = snapshot::encode(&image).expect("encode");
+        assert_eq!(snapshot::decode(&bytes).expect("decode"), image);
+    }
+
+    #[test]
+    fn a_long_downtime_is_recorded_once_and_keeps_its_place_among_the_steps() {
+        const DAY: i64 = 86_400_000;
+        let mut image = Image {
+            version: 1,
+            feature_level: FeatureLevel::V8,
+            ..Image::default()
+        };
+        record(&mut image, 0, None, 0).expect("recorded");
+        record_downtime(&mut image, 0, DAY);
+        record_downtime(&mut image, 1, 9 * DAY);
+        assert!(image.clock.downtimes.is_empty(), "too short, or stale");
+
+        for started_ms in [9 * DAY, 9 * DAY + 500, 20 * DAY] {
+            record_downtime(&mut image, 0, started_ms);
+        }
+        record(&mut image, 0, Some(21 * DAY), 2 * DAY).expect("recorded");
+        record_downtime(&mut image, 1, 7 * DAY);
+        restore(&mut image, &[(-5, -4)], 8 * DAY);
+
+        let expected = [
+            (-5, -4),
+            (DAY, 9 * DAY),
+            (10 * DAY, 20 * DAY),
+            (21 * DAY, 2 * DAY),
+            (3 * DAY, 7 * DAY),
+            (8 * DAY, 8 * DAY),
+        ];
+        assert_eq!(image.clock.steps_and_downtimes(), expected);
         let bytes = snapshot::encode(&image).expect("encode");
         assert_eq!(snapshot::decode(&bytes).expect("decode"), image);
     }

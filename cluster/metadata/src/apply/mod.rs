@@ -205,6 +205,10 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
             stepped_from_ms,
             now_ms,
         } => clock::record(image, *expected_steps, *stepped_from_ms, *now_ms),
+        Command::RecordDowntime {
+            expected_steps,
+            started_ms,
+        } => Ok(clock::record_downtime(image, *expected_steps, *started_ms)),
         Command::RestoreClockSteps { steps, now_ms } => Ok(clock::restore(image, steps, *now_ms)),
         Command::ClaimBackupStore { held, next } => Ok(backup_stores::claim(image, *held, *next)),
         Command::MarkTierStore => Ok(tier::mark_store(image)),

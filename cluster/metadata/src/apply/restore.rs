@@ -131,6 +131,7 @@ fn add_history(
         base,
         epoch: active.epoch,
         raised_base: None,
+        restored_ms: restored.restored_ms,
     });
     if let Some(tier) = restored.tier.as_ref().filter(|tier| tier.end < base) {
         record.record_hole(tier.end, &active);

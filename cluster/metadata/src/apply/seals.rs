@@ -27,6 +27,7 @@ struct SealedEnd {
     end: Offset,
     bytes: u64,
     max_timestamp: TimestampMs,
+    stored_ms: Option<i64>,
     digest: Option<[u8; 16]>,
     complete: Vec<Complete>,
     lossy: bool,
@@ -55,6 +56,7 @@ pub(super) fn seal_and_open(image: &mut Image, seal: &SealAndOpen) -> Result<Ope
         end: seal.end,
         bytes: seal.bytes,
         max_timestamp: seal.max_timestamp,
+        stored_ms: seal.stored_ms,
         digest: seal.digest,
         complete: completed(&complete, &seal.durable),
         lossy: false,
@@ -153,6 +155,7 @@ pub(super) fn single(image: &mut Image, seal: &SealAndOpenSingle) -> Result<Open
         end: seal.end,
         bytes: seal.bytes,
         max_timestamp: seal.max_timestamp,
+        stored_ms: None,
         digest: seal.digest,
         complete: completed(&[leader], &[leader]),
         lossy: false,
@@ -264,6 +267,7 @@ fn ending(commit: &CommitSeal, complete: &[Member], lossy: bool) -> SealedEnd {
         end: commit.end,
         bytes: commit.bytes,
         max_timestamp: commit.max_timestamp,
+        stored_ms: commit.stored_ms,
         digest: commit.digest,
         complete: completed(complete, &commit.durable),
         lossy,
@@ -350,6 +354,7 @@ pub(super) fn opened(next: &NextSegment, epoch: LeaderEpoch) -> SegmentRecord {
         min_insync: 1,
         bytes: 0,
         max_timestamp: TimestampMs::NONE,
+        stored_ms: None,
         digest: None,
         compaction: None,
     }
@@ -457,6 +462,7 @@ fn seal(segment: &mut SegmentRecord, ending: SealedEnd) {
     segment.end = Some(ending.end);
     segment.bytes = ending.bytes;
     segment.max_timestamp = ending.max_timestamp;
+    segment.stored_ms = ending.stored_ms;
     segment.digest = ending.digest;
     segment.lossy = ending.lossy;
     let recruited = ending.complete.iter().map(|copy| copy.broker);

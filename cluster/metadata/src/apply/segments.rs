@@ -129,6 +129,10 @@ pub(super) fn replace(
         first_epoch: first.first_epoch(),
         earlier_epochs,
     };
+    let stored_ms = replaced
+        .clone()
+        .filter_map(|segment| segment.stored_ms)
+        .max();
     let version = replaced
         .map(|segment| segment.version)
         .max()
@@ -142,6 +146,7 @@ pub(super) fn replace(
         version,
         bytes: new.bytes,
         max_timestamp: new.max_timestamp,
+        stored_ms,
         digest: new.digest,
         complete,
         compaction: Some(compaction),

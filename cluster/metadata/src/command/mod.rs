@@ -399,6 +399,14 @@ pub enum Command {
         /// The time in milliseconds since the Unix epoch.
         now_ms: i64,
     },
+    /// Records that no node has run between the last recorded time and a start, if that is longer
+    /// than a day. Returns [`Applied::ClockRecorded`].
+    RecordDowntime {
+        /// The number of steps that the proposer knows. With another number nothing changes.
+        expected_steps: u64,
+        /// The time of the start, in milliseconds since the Unix epoch.
+        started_ms: i64,
+    },
     /// Records the token that this cluster is about to write into a backup store. Returns
     /// [`Applied::BackupStoreClaimed`].
     ClaimBackupStore {
@@ -473,6 +481,16 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
+            Self::RecordDowntime { .. } => FeatureLevel::V8,
+            Self::RestoreTopic { topic } if topic.needs_level_8() => FeatureLevel::V8,
+            Self::SealAndOpen { seals } if seals.iter().any(|seal| seal.stored_ms.is_some()) => {
+                FeatureLevel::V8
+            }
+            Self::CommitSeal { commits: seals } | Self::UncleanRecover { recoveries: seals }
+                if seals.iter().any(|seal| seal.stored_ms.is_some()) =>
+            {
+                FeatureLevel::V8
+            }
             Self::SetMountPoints { .. } | Self::AddHeardMountPoints { .. } => FeatureLevel::V7,
             Self::MarkSparkplugMetrics { .. } | Self::AlterRevocations { .. } => FeatureLevel::V6,
             Self::AlterSchema(change) if change.needs_level_6() => FeatureLevel::V6,

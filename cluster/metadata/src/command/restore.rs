@@ -59,6 +59,9 @@ pub struct RestoredPartition {
     /// See [`RestorePoint::records_end`](crate::RestorePoint::records_end). Used from feature level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub records_end: Option<Offset>,
+    /// See [`RestorePoint::restored_ms`](crate::RestorePoint::restored_ms). Used from feature level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_ms: Option<i64>,
 }
 
 /// A sealed segment of which no broker has a copy yet. Its offsets may have gaps, as after compaction.
@@ -86,6 +89,12 @@ pub struct RestoredSegment {
 }
 
 impl RestoredTopic {
+    pub(super) fn needs_level_8(&self) -> bool {
+        self.partitions
+            .iter()
+            .any(|partition| partition.restored_ms.is_some())
+    }
+
     pub(super) fn needs_level_6(&self) -> bool {
         self.has_sparkplug_metrics
             || self

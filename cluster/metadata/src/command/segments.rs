@@ -127,6 +127,9 @@ pub struct CommitSeal {
     pub end: Offset,
     pub bytes: u64,
     pub max_timestamp: TimestampMs,
+    /// See [`SegmentRecord::stored_ms`]. `None` below feature level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_ms: Option<i64>,
     /// The xxh3-128 hash of the file up to `end`, which is equal on all of `complete`. `None` if
     /// unknown.
     pub digest: Option<[u8; 16]>,
@@ -155,6 +158,9 @@ pub struct SealAndOpen {
     pub end: Offset,
     pub bytes: u64,
     pub max_timestamp: TimestampMs,
+    /// See [`SegmentRecord::stored_ms`]. `None` below feature level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_ms: Option<i64>,
     /// The xxh3-128 hash of the segment file, if known.
     pub digest: Option<[u8; 16]>,
     /// The ISR members that have synced the whole segment.

@@ -50,6 +50,10 @@ pub struct RestorePoint {
     /// The value that `base` takes at the next seal, unless the partition has a new record by then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub raised_base: Option<Offset>,
+    /// The cluster's time of the restore. For the restored records, `retention.ms` counts from no
+    /// earlier time. From feature level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_ms: Option<i64>,
 }
 
 // === impl RestorePoint ===

@@ -113,6 +113,10 @@ pub struct SegmentRecord {
     pub bytes: u64,
     /// The highest record timestamp, once sealed.
     pub max_timestamp: TimestampMs,
+    /// The cluster's time at which the last record of a sealed segment was stored. `retention.ms`
+    /// counts from no earlier time. From feature level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_ms: Option<i64>,
     /// The xxh3-128 hash of the sealed segment's file. `None` if the segment is open or the hash
     /// was not computed.
     pub digest: Option<[u8; 16]>,
@@ -358,6 +362,7 @@ mod tests {
             min_insync: 1,
             bytes: 0,
             max_timestamp: TimestampMs::NONE,
+            stored_ms: None,
             digest: None,
             compaction: None,
         }

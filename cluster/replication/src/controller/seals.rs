@@ -435,6 +435,7 @@ impl UnplannedSeal {
             end: decision.end,
             bytes: tail.map_or(0, |tail| tail.bytes),
             max_timestamp: tail.map_or(TimestampMs::NONE, |tail| tail.max_timestamp),
+            stored_ms: tail.and_then(|tail| tail.stored_ms),
             digest: tail.map(|tail| tail.digest.to_be_bytes()),
             answers: answers.collect(),
             complete,
@@ -533,7 +534,14 @@ impl PendingDecision {
         if largest.len() < segment.min_insync {
             return None;
         }
-        let tail = self.digests.get(largest.first()?).copied();
+
+        // A replica that has copied the tail, or has recovered from a crash, reports a later time.
+        let stored_ms = largest
+            .iter()
+            .filter_map(|member| self.digests.get(member)?.stored_ms)
+            .min();
+        let tail = self.digests.get(largest.first()?);
+        let tail = tail.map(|tail| DigestOf { stored_ms, ..*tail });
         Some((largest, tail))
     }
 }

@@ -244,6 +244,7 @@ impl Host {
             end,
             bytes: info.bytes,
             max_timestamp: info.max_timestamp,
+            stored_ms: self.stored_ms(&hosted),
             digest: info.digest,
         })
     }

@@ -66,6 +66,7 @@ pub(super) struct HostedState {
 #[derive(Clone, Debug)]
 pub(super) struct PlannedSeal {
     pub(super) info: SealInfo,
+    pub(super) stored_ms: Option<i64>,
     pub(super) next: NextSegment,
 }
 

@@ -12,8 +12,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use mainstem_env::BoxFuture;
 use mainstem_log::PartitionError;
 use mainstem_metadata::{
-    Applied, ApplyError, Command, Image, NextSegment, ProposeError, SealAndOpen, SegmentRecord,
-    Sideline,
+    Applied, ApplyError, Command, FeatureLevel, Image, NextSegment, ProposeError, SealAndOpen,
+    SegmentRecord, Sideline,
 };
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 use uuid::Uuid;
@@ -302,7 +302,12 @@ impl Host {
                 return Err(error.into());
             }
         };
-        hosted.state.lock().frozen = Some(PlannedSeal { info, next });
+        let stored_ms = self.stored_ms(hosted);
+        hosted.state.lock().frozen = Some(PlannedSeal {
+            info,
+            stored_ms,
+            next,
+        });
 
         let frozen = hosted.feed(self, segment, |replica, now| {
             let Some(leader) = replica.leader_mut() else {
@@ -321,6 +326,14 @@ impl Host {
                 Err(rejected)
             }
         }
+    }
+
+    /// Returns the time of the last write to a frozen segment, if a seal may record that time.
+    pub(super) fn stored_ms(&self, hosted: &Hosted) -> Option<i64> {
+        if self.image().feature_level < FeatureLevel::V8 {
+            return None;
+        }
+        hosted.log().last_write_ms()
     }
 
     /// Chooses the replicas, the ISR and the leader of the segment after `open`.
@@ -448,6 +461,7 @@ impl Host {
             end,
             bytes: planned.info.bytes,
             max_timestamp: planned.info.max_timestamp,
+            stored_ms: planned.stored_ms,
             digest: Some(planned.info.digest.to_be_bytes()),
             durable: vec![self.me()],
             next: planned.next.clone(),

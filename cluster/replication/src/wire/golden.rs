@@ -178,6 +178,7 @@ fn golden_seal() {
                 end: Offset(1),
                 bytes: 2,
                 max_timestamp: TimestampMs(-1),
+                stored_ms: None,
                 digest: 3,
             }],
         },

@@ -15,6 +15,8 @@ use crate::machine::FenceAnswer;
 
 const FENCED: u8 = 4;
 const DIGESTS: u8 = 5;
+/// Like [`DIGESTS`], with [`DigestOf::stored_ms`] after each digest. From feature level 8.
+const DATED_DIGESTS: u8 = 6;
 
 /// The tag of a fenced segment, which no [`Unfenced`] has.
 const IS_FENCED: u8 = 0;
@@ -115,6 +117,8 @@ pub struct DigestOf {
     pub bytes: u64,
     /// The highest timestamp of the batches up to `end`, or [`TimestampMs::NONE`] if there is none.
     pub max_timestamp: TimestampMs,
+    /// The time of the replica's last write to the segment. `None` below feature level 8.
+    pub stored_ms: Option<i64>,
     /// The digest, as in [`mainstem_log::SealInfo`].
     pub digest: u128,
 }
@@ -130,7 +134,6 @@ layout! {
     struct FenceOrder { partition, segment, version }
     struct CopyOrder { partition, segment, from, at }
     struct DigestQuestion { partition, segment, end }
-    struct DigestOf { segment, end, bytes, max_timestamp, digest }
     enum Unfenced {
         1 => NotYet,
         2 => Sealed,
@@ -145,7 +148,15 @@ impl Encode<Writer> for SealAnswer {
     fn encode_to(&self, writer: &mut Writer) {
         match self {
             Self::Fenced { member, answers } => writer.put(&FENCED).put(member).put(answers),
-            Self::Digests { member, answers } => writer.put(&DIGESTS).put(member).put(answers),
+            Self::Digests { member, answers } => {
+                if answers.iter().any(|answer| answer.stored_ms.is_some()) {
+                    let dated = answers.iter().map(|answer| (answer, answer.stored_ms));
+                    let dated: Vec<_> = dated.collect();
+                    writer.put(&DATED_DIGESTS).put(member).put(&dated)
+                } else {
+                    writer.put(&DIGESTS).put(member).put(answers)
+                }
+            }
         };
     }
 }
@@ -159,12 +170,41 @@ impl Decode<Reader<'_>> for SealAnswer {
                 let answers = reader.list(bytes_min, |reader| Fenced::read(reader, member))?;
                 Some(Self::Fenced { member, answers })
             }
-            DIGESTS => Some(Self::Digests {
-                member: reader.get()?,
-                answers: reader.get()?,
-            }),
+            kind @ (DIGESTS | DATED_DIGESTS) => {
+                let member = reader.get()?;
+                let is_dated = kind == DATED_DIGESTS;
+                let answers = reader.list(DigestOf::BYTES_MIN, |reader| {
+                    DigestOf::read(reader, is_dated)
+                })?;
+                Some(Self::Digests { member, answers })
+            }
             kind => reader.fail(WireError::Kind(kind)),
         }
+    }
+}
+
+// === impl DigestOf ===
+
+/// Writes the fields that both kinds of the answer have.
+impl Encode<Writer> for DigestOf {
+    fn encode_to(&self, writer: &mut Writer) {
+        writer.put(&self.segment).put(&self.end).put(&self.bytes);
+        writer.put(&self.max_timestamp).put(&self.digest);
+    }
+}
+
+impl DigestOf {
+    const BYTES_MIN: usize = size_of::<SegmentId>() + 3 * size_of::<u64>() + size_of::<u128>();
+
+    fn read(reader: &mut Reader<'_>, is_dated: bool) -> Option<Self> {
+        Some(Self {
+            segment: reader.get()?,
+            end: reader.get()?,
+            bytes: reader.get()?,
+            max_timestamp: reader.get()?,
+            digest: reader.get()?,
+            stored_ms: if is_dated { reader.get()? } else { None },
+        })
     }
 }
 

@@ -136,12 +136,13 @@ fn seal_answer() -> impl Strategy<Value = SealAnswer> {
         let answers = answers.collect();
         SealAnswer::Fenced { member, answers }
     });
-    let digest = (segment(), offset(), any::<(u64, i64, u128)>()).prop_map(
-        |(segment, end, (bytes, max_timestamp, digest))| DigestOf {
+    let digest = (segment(), offset(), any::<(u64, i64, Option<i64>, u128)>()).prop_map(
+        |(segment, end, (bytes, max_timestamp, stored_ms, digest))| DigestOf {
             segment,
             end,
             bytes,
             max_timestamp: TimestampMs(max_timestamp),
+            stored_ms,
             digest,
         },
     );

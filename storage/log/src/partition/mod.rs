@@ -318,6 +318,13 @@ impl Partition {
         chain.iter().map(|segment| segment.info()).collect()
     }
 
+    /// Returns the wall time of the last write to the active segment, or of that segment's creation
+    /// if it is empty. After a crash, this may be the time of the recovery.
+    pub fn last_write_ms(&self) -> Option<i64> {
+        let chain = self.inner.shared.chain.read();
+        chain.last().map(|segment| segment.written_wall_ms())
+    }
+
     /// Returns the last of [`Partition::segments`], without visiting the others.
     pub fn last_segment(&self) -> Option<SegmentInfo> {
         let chain = self.inner.shared.chain.read();

@@ -65,6 +65,8 @@ struct Start {
     scan: Scan,
     dedupe: ProducerState,
     created_wall_ms: i64,
+    /// The time of the last write before that position, if it is known.
+    written_wall_ms: Option<i64>,
 }
 
 /// Opens or creates the active segment. If needed, `before` is called for the best available
@@ -129,6 +131,7 @@ pub(super) fn open(
                 before()?
             },
             created_wall_ms: options.wall_ms,
+            written_wall_ms: None,
         },
     };
     opening.scan(file, len, start)
@@ -342,6 +345,7 @@ impl Opening<'_> {
             },
             dedupe: contents.dedupe,
             created_wall_ms: contents.header.created_wall_ms,
+            written_wall_ms: contents.written_wall_ms,
         }))
     }
 
@@ -443,6 +447,8 @@ impl Opening<'_> {
             // The last write happened some time after the recovery point. Guessing too late is
             // safe, since retention then deletes nothing early.
             segment.note_write(self.options.wall_ms);
+        } else if let Some(written_wall_ms) = start.written_wall_ms {
+            segment.note_write(written_wall_ms);
         }
 
         let mut active = Active::new(segment.clone(), file, scan.next, scan.position, scan.digest);

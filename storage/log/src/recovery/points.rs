@@ -347,7 +347,8 @@ impl PointDraft {
             created_wall_ms: self.segment.header_wall_ms(max_timestamp),
             digest: digest_of_chunks(&chunks),
         };
-        let bytes = index_file::encode(&header, &chunks, &index, &self.dedupe);
+        let written_ms = self.segment.written_wall_ms();
+        let bytes = index_file::encode_point(&header, &chunks, &index, &self.dedupe, written_ms);
 
         let path = self.segment.path.with_extension(paths::SNAPSHOT);
         // After a power cut the file is the old point or the new point, and both are valid.

@@ -59,8 +59,8 @@ pub(crate) struct Segment {
     /// The file with the batches.
     pub(crate) path: PathBuf,
     pub(crate) created_wall_ms: i64,
-    /// The time of the last write. Survives a restart only in a segment without timestamps: see
-    /// [`Segment::header_wall_ms`].
+    /// The time of the last write. Survives a restart in the active segment, and in a sealed
+    /// segment without timestamps: see [`Segment::header_wall_ms`].
     written_wall_ms: AtomicI64,
     /// True if this node stores and serves the segment's records.
     pub(crate) held: bool,

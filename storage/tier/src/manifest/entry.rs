@@ -38,7 +38,8 @@ pub struct Entry {
     pub epoch: LeaderEpoch,
     /// The highest timestamp, or [`TimestampMs::NONE`] if the segment has none.
     pub max_timestamp: TimestampMs,
-    /// The time from which the segment ages: the highest timestamp, or else the last write.
+    /// The time from which the segment ages: the later of the highest timestamp and the last
+    /// write. Below feature level 8, the last write counts only without a timestamp.
     pub newest_ms: i64,
     /// The pack that holds the segment.
     pub pack: Key,

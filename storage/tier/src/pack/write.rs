@@ -18,6 +18,8 @@ pub struct PackSegment {
     /// The segment's digest. If the metadata has none, the digest in the local index is used, which
     /// was computed as the batches were appended.
     pub digest: Option<u128>,
+    /// The time at which the cluster stored the segment's last record, if that is known.
+    pub stored_ms: Option<i64>,
 }
 
 /// An error in writing a pack.
@@ -91,7 +93,7 @@ impl<T: FnMut(u64) -> F, F: Future<Output = ()>> PackWriter<T> {
         }
         let key = self.key;
         let position = self.position;
-        let hash = move || (entry(&export, key, position), export);
+        let hash = move || (entry(&export, key, position, segment.stored_ms), export);
         let hashed = env.blocking("tier-pack", hash).await;
         let (entry, export) = hashed.ok_or(ReadError::Io(std::io::ErrorKind::Interrupted))?;
         self.write(entry.header()).await?;
@@ -112,16 +114,17 @@ impl<T: FnMut(u64) -> F, F: Future<Output = ()>> PackWriter<T> {
     }
 }
 
-fn entry(export: &Export, pack: Key, position: u64) -> Entry {
+fn entry(export: &Export, pack: Key, position: u64, stored_ms: Option<i64>) -> Entry {
     let index = export.index();
     let info = &export.info;
+    let newest_ms = info.newest_ms.unwrap_or(info.created_wall_ms);
     Entry {
         id: index.id(),
         base: index.offsets().start,
         end: index.offsets().end,
         epoch: index.epoch(),
         max_timestamp: index.max_timestamp(),
-        newest_ms: info.newest_ms.unwrap_or(info.created_wall_ms),
+        newest_ms: newest_ms.max(stored_ms.unwrap_or(i64::MIN)),
         pack,
         position,
         bytes: index.bytes(),

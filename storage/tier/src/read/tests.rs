@@ -80,7 +80,11 @@ async fn stored(segments: &[Vec<(usize, i64)>]) -> Stored {
         let end = partition.seal_begin().await.unwrap().end;
         partition.seal_commit(spec(number + 1, end)).await.unwrap();
         let id = spec(number, end).id;
-        sealed.push(PackSegment { id, digest: None });
+        sealed.push(PackSegment {
+            id,
+            digest: None,
+            stored_ms: None,
+        });
     }
     let (store, key) = (&*world.store, Key::random(env, PARTITION, 1, Kind::Pack));
     let written = write_pack(env, store, key, &partition, &sealed, |_| async {});

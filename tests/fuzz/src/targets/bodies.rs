@@ -204,6 +204,7 @@ fn answers(member: Member, segment: SegmentId) -> Vec<Bytes> {
         end: Offset(9),
         bytes: 100,
         max_timestamp: TimestampMs(-1),
+        stored_ms: None,
         digest: 1 << 100,
     };
     let fenced = SealAnswer::Fenced {

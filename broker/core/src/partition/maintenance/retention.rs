@@ -86,7 +86,8 @@ impl Maintenance {
             return;
         }
 
-        let all = spans::of_all_replicas(record, partition.segments());
+        let mut all = spans::of_all_replicas(record, partition.segments());
+        spans::age_from_storing(&mut all, record, partition.last_write_ms());
         // The release is repeated in every round, because a release does not survive a change of
         // leader.
         let (_, kept) = all.split_at(spans::expired(
@@ -115,7 +116,7 @@ impl Maintenance {
         let topic = image.topic_by_id(id.topic)?;
         let record = image.partition(id)?;
 
-        let spans = match record.tier {
+        let mut spans = match record.tier {
             None => spans::of_all_replicas(record, segments),
             Some(_) => {
                 let mut all = self.tiering.spans_only_in_store(id, record);
@@ -123,6 +124,7 @@ impl Maintenance {
                 all
             }
         };
+        spans::age_from_storing(&mut spans, record, partition.last_write_ms());
 
         let mut limits = Limits::total(
             &self.partitions.topic_config(topic),

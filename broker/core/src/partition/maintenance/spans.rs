@@ -6,7 +6,7 @@ use std::{cmp::Reverse, collections::BinaryHeap};
 use mainstem_config::TopicConfig;
 use mainstem_env::Timeline;
 use mainstem_log::SegmentInfo;
-use mainstem_metadata::PartitionRecord;
+use mainstem_metadata::{PartitionRecord, SegmentRecord};
 use mainstem_record::{Offset, TimestampMs};
 
 use super::dated;
@@ -80,6 +80,38 @@ pub(crate) fn of_chain(record: &PartitionRecord, segments: Vec<SegmentInfo>) -> 
         }
     });
     spans.collect()
+}
+
+/// Lets each span age from the time when this cluster stored or restored it, if that is later than
+/// its newest timestamp. A producer chooses the timestamps, so they do not say how long readers
+/// have had. `last_write_ms` is the time of the last write to the active segment.
+pub(super) fn age_from_storing(
+    spans: &mut [Span],
+    record: &PartitionRecord,
+    last_write_ms: Option<i64>,
+) {
+    // Segments are matched by offset, because the log may lag behind a compaction of the chain.
+    let mut chain = record.segments.iter().peekable();
+    for span in spans {
+        let is_earlier = |segment: &&SegmentRecord| segment.end.is_some_and(|end| end <= span.base);
+        while chain.next_if(is_earlier).is_some() {}
+
+        let stored_ms = match span.end {
+            None => last_write_ms,
+            Some(end) => chain
+                .peek()
+                .filter(|segment| segment.base < end)
+                .and_then(|segment| segment.stored_ms),
+        };
+        let restored_ms = record
+            .restored
+            .filter(|restored| span.base < restored.base)
+            .and_then(|restored| restored.restored_ms);
+
+        if span.newest_ms.is_some() {
+            span.newest_ms = span.newest_ms.max(stored_ms).max(restored_ms);
+        }
+    }
 }
 
 /// Returns how many of the oldest spans are past the limits. The active segment expires only by

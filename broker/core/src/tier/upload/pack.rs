@@ -209,6 +209,7 @@ impl UploadWorker {
             parts.push(PackSegment {
                 id: segment.id,
                 digest: segment.digest.map(u128::from_be_bytes),
+                stored_ms: segment.stored_ms,
             });
         }
 

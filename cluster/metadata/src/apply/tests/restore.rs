@@ -15,6 +15,7 @@ fn prepared() -> (Log, RestoredTopic) {
     log.image.feature_level = FeatureLevel::V2;
     let partition = RestoredPartition {
         records_end: None,
+        restored_ms: None,
         segment: NewSegment {
             replicas: vec![BROKER],
             ..new_segment(log.fresh())

@@ -165,6 +165,7 @@ impl Party for Broker {
                     end: it.end,
                     bytes: 100,
                     max_timestamp: TimestampMs(1),
+                    stored_ms: None,
                     digest: 42,
                 });
                 SealAnswer::Digests {
@@ -208,6 +209,7 @@ impl Party for Broker {
                 end: open.base.plus(10),
                 bytes: 100,
                 max_timestamp: TimestampMs(1),
+                stored_ms: None,
                 digest: None,
                 durable: vec![],
                 next: NextSegment {

@@ -248,6 +248,7 @@ impl World {
                     end: question.end,
                     bytes: 100,
                     max_timestamp: TimestampMs(7),
+                    stored_ms: None,
                     digest: 42 + differs * u128::try_from(to.broker.0).expect("positive"),
                 });
                 SealAnswer::Digests {

@@ -313,6 +313,7 @@ impl Node {
                 end: info.end,
                 bytes: info.bytes,
                 max_timestamp: info.max_timestamp,
+                stored_ms: None,
                 digest: Some(info.digest.to_be_bytes()),
                 durable: vec![self.me()],
                 next,

@@ -45,10 +45,11 @@ const TAG_PARITY: u32 = 9;
 const TAG_TRANSACTIONS: u32 = 10;
 const TAG_ABORTED: u32 = 11;
 const TAG_SEEKABLE: u32 = 12;
+const TAG_LAST_WRITE: u32 = 13;
 
 /// Every section that is written, in the order of the tags.
 #[cfg(test)]
-pub(crate) const TAGS: [u32; 11] = [
+pub(crate) const TAGS: [u32; 12] = [
     TAG_HEADER,
     TAG_OFFSETS,
     TAG_TIMES,
@@ -60,6 +61,7 @@ pub(crate) const TAGS: [u32; 11] = [
     TAG_TRANSACTIONS,
     TAG_ABORTED,
     TAG_SEEKABLE,
+    TAG_LAST_WRITE,
 ];
 
 /// The largest dictionary of the first format that is written, or read back.
@@ -114,6 +116,8 @@ pub(crate) struct Contents {
     pub(crate) index: Index,
     pub(crate) dedupe: ProducerState,
     pub(crate) digest: Digest,
+    /// The time of the last write. Only a recovery point has it.
+    pub(crate) written_wall_ms: Option<i64>,
 }
 
 /// The reason why an index file cannot be decoded.
@@ -176,6 +180,30 @@ pub(crate) fn encode(
     index: &Index,
     dedupe: &ProducerState,
 ) -> Vec<u8> {
+    with_checksum(encode_sections(header, chunks, index, dedupe))
+}
+
+/// Like [`encode`], for a recovery point, which also has the time of the last write.
+pub(crate) fn encode_point(
+    header: &Header,
+    chunks: &[u128],
+    index: &Index,
+    dedupe: &ProducerState,
+    written_wall_ms: i64,
+) -> Vec<u8> {
+    let mut out = encode_sections(header, chunks, index, dedupe);
+    section(&mut out, TAG_LAST_WRITE, |out| {
+        out.extend_from_slice(&written_wall_ms.to_le_bytes());
+    });
+    with_checksum(out)
+}
+
+fn encode_sections(
+    header: &Header,
+    chunks: &[u128],
+    index: &Index,
+    dedupe: &ProducerState,
+) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER_PREFIX_BYTES + index.entries().len() * 16 + 1024);
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&VERSION.to_le_bytes());
@@ -209,6 +237,10 @@ pub(crate) fn encode(
         section(&mut out, TAG_ABORTED, |out| index.aborted.encode(out));
     }
 
+    out
+}
+
+fn with_checksum(mut out: Vec<u8>) -> Vec<u8> {
     let crc = crc32c::crc32c(&out);
     out.extend_from_slice(&crc.to_le_bytes());
     out
@@ -294,9 +326,7 @@ fn with_section(
         section(&mut out, replaced, |out| out.extend_from_slice(new));
     }
 
-    let crc = crc32c::crc32c(&out);
-    out.extend_from_slice(&crc.to_le_bytes());
-    Ok(out)
+    Ok(with_checksum(out))
 }
 
 // === decoding ===
@@ -410,6 +440,7 @@ pub(crate) fn decode(
     let mut dedupe = ProducerState::new(expiry_ms);
     let mut transactions = None;
     let mut aborted = AbortedList::default();
+    let mut written_wall_ms = None;
     while !fields.0.is_empty() {
         let (tag, payload) = next_section(&mut fields)?;
         let bad = IndexFileError::Section(tag);
@@ -426,6 +457,7 @@ pub(crate) fn decode(
             TAG_QOS2 => dedupe.qos2 = Qos2::decode(payload, expiry_ms).ok_or(bad)?,
             TAG_TRANSACTIONS => transactions = Some(payload),
             TAG_ABORTED => aborted = AbortedList::decode(payload).ok_or(bad)?,
+            TAG_LAST_WRITE => written_wall_ms = Some(Fields(payload).i64().ok_or(bad)?),
             _ => {}
         }
     }
@@ -447,6 +479,7 @@ pub(crate) fn decode(
         index,
         dedupe,
         digest,
+        written_wall_ms,
     })
 }
 

@@ -182,6 +182,7 @@ impl World {
             end,
             bytes: 1,
             max_timestamp: TimestampMs(1),
+            stored_ms: None,
             digest: Some(self.ghost.digest(segment, base, end)),
             answers: answers.iter().flatten().copied().collect(),
             complete: complete.to_vec(),

@@ -163,6 +163,7 @@ impl World {
             end: decision.end,
             bytes: 1,
             max_timestamp: TimestampMs(1),
+            stored_ms: None,
             digest: Some(self.ghost.digest(decision.segment, base, decision.end)),
             answers: answers.collect(),
             complete: decision.complete,

@@ -240,6 +240,7 @@ impl World {
                 end: seal.end,
                 bytes: 1,
                 max_timestamp: TimestampMs(1),
+                stored_ms: None,
                 digest: Some(self.ghost.digest(seal.segment, base, seal.end)),
                 durable: Vec::new(),
                 next,
