@@ -94,7 +94,7 @@ fn options(store: &Arc<dyn Store>) -> RaftOptions {
 async fn start(store: &Arc<dyn Store>) -> (Arc<RaftLog>, Arc<PublishedImage>) {
     let options = options(store);
     let published = Arc::clone(&options.published);
-    let log = RaftLog::start(options, RaftBootstrap::Alone).await;
+    let log = Box::pin(RaftLog::start(options, RaftBootstrap::Alone)).await;
     (log.expect("start"), published)
 }
 
