@@ -20,6 +20,9 @@ pub enum Dropped {
     Expired,
     /// The log no longer has the records.
     Lost(Lost),
+    /// Records were deleted before a subscriber passed them, and nobody knows whether any of them
+    /// matched its filters.
+    MaybeMissed,
     /// A record batch failed to decode.
     Unreadable,
     /// A Kafka producer's record whose MQTT topic a route sends to another Kafka topic.
@@ -68,12 +71,13 @@ pub struct DropMetrics {
 // === impl Dropped ===
 
 impl Dropped {
-    const ALL: [Self; 16] = [
+    const ALL: [Self; 17] = [
         Self::Behind,
         Self::Backlog,
         Self::Expired,
         Self::Lost(Lost::Retention),
         Self::Lost(Lost::Damage),
+        Self::MaybeMissed,
         Self::Unreadable,
         Self::RoutedElsewhere,
         Self::Header,
@@ -106,6 +110,10 @@ impl Dropped {
             Self::Expired => ("expired", "the message expiry interval has passed"),
             Self::Lost(Lost::Retention) => ("retention", "deleted from the log before delivery"),
             Self::Lost(Lost::Damage) => ("damaged", "the log is corrupt"),
+            Self::MaybeMissed => (
+                "maybe_missed",
+                "deleted from the log before the subscriber passed them, and perhaps all for others",
+            ),
             Self::Unreadable => ("unreadable_batch", "a record batch failed to decode"),
             Self::RoutedElsewhere => (
                 "routed_elsewhere",
@@ -168,7 +176,10 @@ impl DropMetrics {
         if let Some(counter) = self.counter(why) {
             counter.inc_by(count);
         }
-        if !matches!(why, Dropped::Header | Dropped::RetainedLimit) {
+        if !matches!(
+            why,
+            Dropped::Header | Dropped::RetainedLimit | Dropped::MaybeMissed
+        ) {
             self.messages.fetch_add(count, Ordering::Relaxed);
         }
         let (reason, cause) = why.reason_and_cause();

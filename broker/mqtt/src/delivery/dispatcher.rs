@@ -334,12 +334,12 @@ impl Dispatcher {
         }
     }
 
-    /// Moves the dispatcher forward to offset `to`, and counts the skipped records as lost to
-    /// subscribers.
+    /// Moves the dispatcher forward to offset `to`, and counts the skipped records. The dispatcher
+    /// does not know the filters of its subscribers.
     fn pass(&self, to: Offset, why: Lost) {
-        let gap = self.tail.done()..to;
-        self.deliverer
-            .record_gap("", self.tail.partition(), gap, why);
+        let id = self.tail.partition();
+        let why = self.deliverer.gap_reason(id, why, []);
+        self.deliverer.record_gap("", id, self.tail.done()..to, why);
         self.tail.jump(to);
     }
 

@@ -7,6 +7,7 @@ use std::{ops::Range, time::Duration};
 
 use mainstem_broker_core::{ErrorCode, Isolation, routing::Reader};
 use mainstem_broker_follower::ReadRequest;
+use mainstem_broker_mapping::matches_whole_topic;
 use mainstem_broker_mqtt_base::{
     drops::{Dropped, Lost},
     scan::Scan,
@@ -298,16 +299,36 @@ impl Deliverer {
         Some(self.scan_of(image, &image.topic_by_id(id.topic)?.name, id))
     }
 
+    /// Returns the reason under which a subscriber with `filters` skips records that it has never
+    /// read. Deleted records are a known loss only if a filter matches all of their topic.
+    pub(crate) fn gap_reason<'a>(
+        &self,
+        id: PartitionId,
+        why: Lost,
+        filters: impl IntoIterator<Item = &'a str>,
+    ) -> Dropped {
+        let image = self.core.image();
+        let is_known = image.topic_by_id(id.topic).is_some_and(|topic| {
+            let mut filters = filters.into_iter();
+            filters.any(|filter| matches_whole_topic(&image, filter, topic))
+        });
+
+        if why == Lost::Retention && !is_known {
+            return Dropped::MaybeMissed;
+        }
+        Dropped::Lost(why)
+    }
+
     /// Counts and logs the offsets of a partition that a subscriber has to skip, if there are any.
     pub(crate) fn record_gap(
         &self,
         client_id: &str,
         id: PartitionId,
         gap: Range<Offset>,
-        why: Lost,
+        why: Dropped,
     ) {
         let count = u64::try_from(self.core.image().count_offsets(id, gap)).unwrap_or(0);
-        self.record_drops(Dropped::Lost(why), client_id, count, id);
+        self.record_drops(why, client_id, count, id);
     }
 
     /// Counts and logs records of a partition that a subscriber does not get, if there are any.

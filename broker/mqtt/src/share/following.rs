@@ -258,6 +258,7 @@ impl Group {
         };
         let advance = self.offer_read(state, from, found);
         if let Some((why, advance)) = lost.zip(advance) {
+            let why = deliverer.gap_reason(id, why, [filter_of(&self.name)]);
             deliverer.record_gap(&client_id, id, from..advance.reached, why);
         }
     }

@@ -321,7 +321,19 @@ impl CatchUp<'_> {
 
         let skipped = lost.map(|why| {
             let count = image.count_offsets(id, from..counts.reached);
-            (Dropped::Lost(why), u64::try_from(count).unwrap_or(0))
+            let replay = job
+                .matcher
+                .replay
+                .as_ref()
+                .and_then(|one| one.replay_number());
+            let filters = state
+                .subscriptions()
+                .values()
+                .filter(|one| one.group.is_none() && one.replay_number() == replay)
+                .flat_map(|one| one.filters())
+                .map(|filter| &**filter);
+            let why = self.deliverer.gap_reason(id, why, filters);
+            (why, u64::try_from(count).unwrap_or(0))
         });
         let unsent = [
             (Dropped::Expired, counts.expired),
