@@ -630,7 +630,7 @@ paths:
   /groups/lagging:
     get:
       operationId: listLaggingGroups
-      summary: The groups with the most lag, highest first
+      summary: The groups with the most lag, highest first, except those that have been unused for over 7 days
       x-needs: describe
       parameters: [{name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 100, default: 5}}]
       responses:
@@ -1746,12 +1746,14 @@ components:
     Fleet:
       description: >-
         `online` and `offline` count sessions now, without those of `unreachable` nodes. `waiting` is null until every
-        node that answers has counted once.
+        node that answers has counted once. `dormant` counts those `offline` sessions that had been offline for over
+        7 days at that count, and `waiting` leaves them out.
       type: object
-      required: [online, offline, waiting, unreachable]
+      required: [online, offline, dormant, waiting, unreachable]
       properties:
         online: {type: integer}
         offline: {type: integer}
+        dormant: {type: integer}
         waiting: {oneOf: [{$ref: '#/components/schemas/FleetWaiting'}, {type: 'null'}]}
         unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}
     RebalanceStep:

@@ -186,9 +186,6 @@ pub(crate) const ADOPTIONS_AT_ONCE: u32 = 256;
 /// rejected.
 pub(crate) const SHARED_SUBSCRIPTIONS_MAX: usize = 100_000;
 
-/// The maximum number of sessions of a node, online and offline.
-pub(crate) const SESSIONS_MAX: usize = 5_000_000;
-
 /// The maximum number of records that a shared subscription has assigned to members or waiting for
 /// redelivery.
 pub(crate) const SHARE_OUTSTANDING_MAX: usize = 100_000;

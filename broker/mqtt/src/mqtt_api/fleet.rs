@@ -22,8 +22,11 @@ pub struct Fleet {
     pub online: usize,
     /// The number of persistent MQTT sessions in the whole cluster that have no connection now.
     pub offline: usize,
-    /// The cluster-wide count of the messages that wait for offline sessions. `None` until every
-    /// node that has answered has finished its first count.
+    /// The number of `offline` sessions that had been offline for over 7 days at the last count.
+    #[serde(default)]
+    pub dormant: usize,
+    /// The cluster-wide count of the messages that wait for offline sessions, except dormant ones.
+    /// `None` until every node that has answered has finished its first count.
     pub waiting: Option<FleetWaiting>,
     /// The nodes that did not answer, so that their MQTT sessions are missing from the cluster's
     /// totals.

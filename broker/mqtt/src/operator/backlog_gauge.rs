@@ -28,7 +28,8 @@ pub(crate) fn start(admin: &Arc<SessionAdmin>) -> Result<(), prometheus::Error> 
     let gauge = metric!(admin.core.registry,
         IntGaugeVec "mainstem_mqtt_session_backlog_records_max" ["state"],
         "The most records, matching or not, that one MQTT session of this node has yet to pass, \
-         by state (online or offline).")?;
+         by state (online or offline). Sessions that have been offline for over 7 days do not \
+         count.")?;
 
     // Each state has its own task, so that a large offline fleet does not delay the online figure.
     for state in ["offline", "online"] {
@@ -88,7 +89,7 @@ impl<'a> BacklogScan<'a> {
 
     async fn longest_offline(&mut self) -> i64 {
         let mut offline = OfflineSessions::new(&self.admin.sessions);
-        while let Some(entries) = offline.step() {
+        while let Some(entries) = offline.step_recent(&mut self.inputs) {
             for entry in entries {
                 self.measure(&entry).await;
             }

@@ -45,6 +45,8 @@ struct Pass {
     /// The number of this node's offline sessions whose waiting messages the scan could not count
     /// completely.
     uncounted: u64,
+    /// The number of this node's dormant sessions, which the other figures leave out.
+    dormant: usize,
 }
 
 /// Counts the messages that wait for this node's offline sessions.
@@ -63,6 +65,9 @@ pub(crate) struct WaitingTotals {
 pub(crate) struct NodeFleet {
     online: usize,
     offline: usize,
+    /// Zero from a node of release 0.7.0.
+    #[serde(default)]
+    dormant: usize,
     waiting: Option<FleetWaiting>,
 }
 
@@ -76,7 +81,7 @@ async fn run_pass(admin: &SessionAdmin) -> (Pass, CountInputs) {
     let mut offline = OfflineSessions::new(&admin.sessions);
     let mut pacer = Pacer::new(env, REST_FACTOR);
 
-    while let Some(entries) = offline.step() {
+    while let Some(entries) = offline.step_recent(&mut counter.inputs) {
         for entry in entries {
             let waiting = counter.waiting(&entry).await;
             pass.messages += waiting.messages;
@@ -91,6 +96,7 @@ async fn run_pass(admin: &SessionAdmin) -> (Pass, CountInputs) {
         pacer.rest().await;
     }
 
+    pass.dormant = offline.dormant;
     (pass, counter.inputs)
 }
 
@@ -104,10 +110,11 @@ impl WaitingTotals {
         let totals = Arc::new(Self {
             last: Mutex::new(None),
             sessions: metric!(registry, IntGauge "mainstem_mqtt_offline_waiting_sessions",
-                "Offline MQTT sessions of this node for which a message waits.")?,
+                "Offline MQTT sessions of this node for which a message waits, except those that \
+                 have been offline for over 7 days.")?,
             messages: metric!(registry, IntGauge "mainstem_mqtt_offline_waiting_messages",
                 "Unsent and unacknowledged messages of QoS 1 and 2 that wait for the offline MQTT \
-                 sessions of this node.")?,
+                 sessions of this node, except those that have been offline for over 7 days.")?,
             uncounted: metric!(registry, IntGauge "mainstem_mqtt_offline_uncounted_sessions",
                 "Offline MQTT sessions of this node for which more messages may wait than were \
                  counted.")?,
@@ -176,6 +183,7 @@ impl MqttAdmin {
             Ok(Fleet {
                 online: parts().map(|part| part.online).sum(),
                 offline: parts().map(|part| part.offline).sum(),
+                dormant: parts().map(|part| part.dormant).sum(),
                 waiting,
                 unreachable: answers.unreachable,
             })
@@ -204,9 +212,11 @@ impl MqttAdmin {
             }
         });
         let sessions = &parts.sessions.sessions;
+        let offline = sessions.offline_count();
         NodeFleet {
             online: sessions.online.len(),
-            offline: sessions.offline_count(),
+            offline,
+            dormant: last.map_or(0, |pass| pass.dormant).min(offline),
             waiting,
         }
     }

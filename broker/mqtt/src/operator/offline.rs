@@ -4,8 +4,11 @@
 //! no order, so this module walks one partition's table after the other, and decodes each parked
 //! session where it finds the records.
 
-use std::{ops::Bound, sync::Arc};
+use std::{ops::Bound, sync::Arc, time::Duration};
 
+use mainstem_config::DORMANT_AFTER_MS;
+
+use super::inputs::CountInputs;
 use crate::session::{
     state::SessionEntry,
     store::{
@@ -34,6 +37,8 @@ pub(super) struct OfflineSessions<'a> {
     parts: &'a [SessionsPartition],
     /// The last examined client id of the current partition.
     after: Option<Arc<str>>,
+    /// The number of dormant sessions that [`Self::step_recent`] has skipped.
+    pub(super) dormant: usize,
 }
 
 impl<'a> OfflineSessions<'a> {
@@ -47,16 +52,38 @@ impl<'a> OfflineSessions<'a> {
                 sessions.owners.parts()
             },
             after: None,
+            dormant: 0,
         }
     }
 
-    /// Returns the offline sessions among the next few stored sessions, or `None` at the end.
-    pub(super) fn step(&mut self) -> Option<Vec<Arc<SessionEntry>>> {
-        self.step_where(|_, _| true)
+    /// Like [`Self::step_where`], for the sessions that are not dormant. The count of `inputs` becomes
+    /// outdated when another session turns dormant.
+    pub(super) fn step_recent(
+        &mut self,
+        inputs: &mut CountInputs,
+    ) -> Option<Vec<Arc<SessionEntry>>> {
+        let env = &self.sessions.core.env;
+        let time = env.timeline();
+        let uptime = env.uptime();
+
+        let mut dormant = 0;
+        let entries = self.step_where(|_, stored| {
+            let since_ms = stored.offline_since_ms();
+            let age_ms = since_ms.map_or(0, |since_ms| time.age_ms(since_ms));
+            let Ok(left_ms) = u64::try_from(DORMANT_AFTER_MS.saturating_sub(age_ms)) else {
+                dormant += 1;
+                return false;
+            };
+            inputs.expire_at(uptime.saturating_add(Duration::from_millis(left_ms)));
+            true
+        });
+
+        self.dormant += dormant;
+        entries
     }
 
-    /// Like [`Self::step`], but skips a session without decoding it unless `is_wanted` accepts the
-    /// client id and the stored records.
+    /// Returns the offline sessions among the next few stored sessions, or `None` at the end. Skips a
+    /// session without decoding it unless `is_wanted` accepts the client id and the stored records.
     pub(super) fn step_where(
         &mut self,
         is_wanted: impl FnMut(&Arc<str>, &StoredSession) -> bool,

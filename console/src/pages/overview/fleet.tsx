@@ -41,13 +41,14 @@ function Tile<T>({ name, href, of: { data, error }, read }: TileProps<T>) {
   );
 }
 
-function online({ online, offline, unreachable }: Fleet): Reading {
+function online({ online, offline, dormant, unreachable }: Fleet): Reading {
   const isComplete = unreachable.length === 0;
-  return { value: atLeast(online, isComplete), note: `of ${atLeast(online + offline, isComplete)}` };
+  return { value: atLeast(online, isComplete), note: `of ${atLeast(online + offline - dormant, isComplete)}` };
 }
 
-function offline({ offline, unreachable }: Fleet): Reading {
-  return { value: atLeast(offline, unreachable.length === 0), note: "with a session" };
+function offline({ offline, dormant, unreachable }: Fleet): Reading {
+  const note = dormant > 0 ? `and ${count(dormant)} for over 7 days` : "with a session";
+  return { value: atLeast(offline - dormant, unreachable.length === 0), note };
 }
 
 function lost({ counts }: TroubleSummary): Reading {

@@ -129,6 +129,9 @@ impl Connections {
     ) -> Result<(), ConnectError> {
         self.wills.unpublished.wait(&self.core.env).await;
         queued.follow_earlier().await?;
+        if self.sessions.lacks_room_for(client_id) {
+            Box::pin(self.sessions.wait_for_room()).await;
+        }
 
         // Any other CONNECT waits for no write, and so gets in even if its partition is stalled.
         if request.session_expiry_s > 0 || self.lifecycle.needs_claim(client_id) {
@@ -174,9 +177,11 @@ impl Connections {
         mount_point: Option<Arc<MountPoint>>,
         queued: &mut QueuedConnect<'_, '_>,
     ) -> Result<Connected, ConnectError> {
-        let expiry_s = request
-            .session_expiry_s
-            .min(self.core.config.mqtt.session_expiry_s_max);
+        // An MQTT 3 client asks for no interval, so its request has the configured one.
+        let mut expiry_s = request.session_expiry_s;
+        if request.v5 {
+            expiry_s = expiry_s.min(self.core.config.mqtt.session_expiry_s_max);
+        }
         if request.will.is_some() && entry.state.lock().due_wills().len() >= DUE_WILLS_MAX {
             return Err(ConnectError::Unavailable);
         }

@@ -12,7 +12,6 @@ use mainstem_broker_mqtt_base::SubscribeFilter;
 
 use super::{Connections, adopt::Queued};
 use crate::{
-    limits::SESSIONS_MAX,
     session::{
         state::{SessionEntry, SessionState},
         subscriptions::imported::is_importable,
@@ -71,7 +70,7 @@ impl Connections {
         {
             return Err(ConnectError::ClientIdentifier);
         }
-        if sessions.counted_offline() >= SESSIONS_MAX {
+        if sessions.lacks_room_for(client) {
             return Err(ConnectError::TooManySessions);
         }
 

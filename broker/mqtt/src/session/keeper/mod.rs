@@ -6,6 +6,7 @@
 //! failover claims and writes nothing for a parked session.
 
 mod revoke;
+mod room;
 mod rule_changes;
 mod sweeps;
 
@@ -121,13 +122,14 @@ impl Keeper {
     }
 
     /// Runs until the node stops: claims contested sessions, loads stored sessions whose will or
-    /// expiry is due, and deletes unused offset vectors.
+    /// expiry is due, makes room at the limit of sessions, and deletes unused offset vectors.
     pub(crate) async fn keep_sessions(self: Arc<Self>) {
         tokio::select! {
             biased;
             () = self.core.stop.cancelled() => {}
             () = self.answer_contests() => {}
             () = self.attend_all() => {}
+            () = self.keep_room() => {}
             () = self.sessions.collect_vectors() => {}
         }
     }

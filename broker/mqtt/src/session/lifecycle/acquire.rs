@@ -8,7 +8,7 @@ use mainstem_broker_mapping::User;
 
 use super::{SessionLifecycle, connect_queue::QueuedConnect};
 use crate::{
-    limits::{CLAIM_ATTEMPTS_MAX, CLAIM_CATCH_UP_WAIT, CLAIM_PAUSE, SESSIONS_MAX},
+    limits::{CLAIM_ATTEMPTS_MAX, CLAIM_CATCH_UP_WAIT, CLAIM_PAUSE},
     rules::Standing,
     session::{
         state::{SessionEntry, SessionState},
@@ -48,9 +48,7 @@ impl SessionLifecycle {
             if self.is_foreign(client, user.map(Arc::as_ref)).await? {
                 return Err(self.sessions.reject_foreign(caller));
             }
-            if self.sessions.entries.len() + self.sessions.counted_offline() >= SESSIONS_MAX
-                && !self.sessions.owners.has(client)
-            {
+            if self.sessions.lacks_room_for(client) {
                 return Err(ConnectError::TooManySessions);
             }
             let known = self.sessions.owners.claim(client);

@@ -8,6 +8,7 @@ mod entries;
 pub(crate) mod fence;
 mod gather;
 pub(crate) mod keeping;
+mod limit;
 pub(crate) mod owners;
 pub(crate) mod park;
 mod record_set;
@@ -23,7 +24,7 @@ pub(crate) mod writer;
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use dashmap::DashMap;
@@ -33,8 +34,8 @@ use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
 use self::{
-    devices::Devices, entries::Entries, fence::Fences, owners::Owners, stalls::Stalls, stop::Stop,
-    timers::Timers,
+    devices::Devices, entries::Entries, fence::Fences, limit::SessionLimit, owners::Owners,
+    stalls::Stalls, stop::Stop, timers::Timers,
 };
 use super::{
     inbox::{DeliveryBudget, QueueLimits, ReplayGate},
@@ -67,9 +68,7 @@ pub(crate) struct Sessions {
     /// This node's persistent sessions whose log positions have changed, and that the next
     /// checkpoint must write.
     dirty: Mutex<Vec<Arc<SessionEntry>>>,
-    /// The number of offline sessions that this node kept at the last checkpoint. The limit of
-    /// sessions uses this number, because a fresh count locks every partition's table.
-    counted_offline: AtomicUsize,
+    pub(crate) limit: SessionLimit,
     pub(crate) timers: Timers,
     pub(crate) devices: Devices,
     pub(crate) incidents: Incidents,
@@ -104,7 +103,7 @@ impl Sessions {
             entries: Entries::default(),
             online: DashMap::new(),
             dirty: Mutex::default(),
-            counted_offline: AtomicUsize::new(0),
+            limit: SessionLimit::new(&core.config),
             timers: Timers::new(core.env.clone()),
             devices: Devices::default(),
             incidents: Incidents::default(),
@@ -186,14 +185,9 @@ impl Sessions {
         self.stalls.last(self.core.env.uptime())
     }
 
-    pub(crate) fn counted_offline(&self) -> usize {
-        self.counted_offline.load(Ordering::Relaxed)
-    }
-
-    /// Counts the sessions for their limit, and reports the counts in the gauges.
+    /// Reports the numbers of sessions in the gauges.
     pub(crate) fn recount(&self) {
         let offline = self.offline_count();
-        self.counted_offline.store(offline, Ordering::Relaxed);
         let metrics = &self.metrics;
         metrics.sessions_online.set(self.online.len() as i64);
         metrics.sessions_offline.set(offline as i64);

@@ -184,6 +184,10 @@ impl SessionTable {
         self.offline.iter().map(|(owner, count)| (*owner, *count))
     }
 
+    pub(crate) fn session_count(&self) -> usize {
+        self.sessions.len()
+    }
+
     /// Returns the number of sessions in this partition that are not stored as offline.
     pub(crate) fn online(&self) -> usize {
         self.sessions.len() - self.offline.values().sum::<usize>()
@@ -292,6 +296,11 @@ impl StoredSession {
     /// Whether the session's last connection is recorded as ended.
     pub(crate) fn is_offline(&self) -> bool {
         self.indexed().is_offline
+    }
+
+    /// Returns the time at which the session went offline, or `None` if it is stored as online.
+    pub(crate) fn offline_since_ms(&self) -> Option<i64> {
+        SessionHead::decode(self.value(SESSION)?)?.offline_since_ms
     }
 
     /// Returns the time at which the stored session must be loaded into memory: the expiry, or
