@@ -269,10 +269,22 @@ impl Groups {
         ids.into_iter().collect()
     }
 
-    /// Returns all groups, with members first, so that abandoned groups do not take the lag metric
-    /// of a live group.
+    /// Whether a group has had neither a member nor a commit for over 7 days. The caller checks the
+    /// rights.
+    pub fn is_dormant(&self, group: &str) -> bool {
+        let Ok(Some(group)) = self.coordinator.group_unchecked(group) else {
+            return false;
+        };
+        let time = self.coordinator.world.env().timeline();
+        group.data.lock().dormant_ms(&time).is_some()
+    }
+
+    /// Returns the groups that are not dormant, with members first, so that abandoned groups do not
+    /// take the lag metric of a live group.
     fn live_ones_first(&self) -> Vec<Arc<Group>> {
+        let time = self.coordinator.world.env().timeline();
         let mut groups = self.coordinator.all();
+        groups.retain(|group| group.data.lock().dormant_ms(&time).is_none());
         groups.sort_by_cached_key(|group| !group.data.lock().has_members());
         groups
     }

@@ -14,6 +14,7 @@ use mainstem_broker_core::{
 };
 use mainstem_config::GroupConfig;
 use mainstem_record::{Offset, PartitionIndex};
+use tokio::sync::Notify;
 
 use super::{
     OFFSETS_TOPIC,
@@ -32,9 +33,6 @@ use super::{
 /// The longest group id that the records can hold: strings have 16-bit lengths.
 const GROUP_ID_BYTES_MAX: usize = i16::MAX as usize;
 
-/// The most groups on one node, so that arbitrary group ids cannot fill the memory.
-const GROUPS_MAX: usize = 1_000_000;
-
 /// The most records in one batch of the group log: some 500 KiB of commits.
 pub(super) const BATCH_RECORDS_MAX: usize = 4096;
 
@@ -49,6 +47,8 @@ pub(crate) struct Coordinator {
     pub(super) runtime: Runtime,
     pub(super) open: OpenTransactions,
     pub(super) settings: Settings,
+    /// Notified when the node reaches its limit of groups, or rejects a group at that limit.
+    pub(super) reached_limit: Notify,
     groups: DashMap<Arc<str>, Arc<Group>>,
 }
 
@@ -79,6 +79,7 @@ impl Coordinator {
             timers: Timers::default(),
             open: OpenTransactions::default(),
             settings,
+            reached_limit: Notify::new(),
             groups: DashMap::new(),
         }
     }
@@ -100,6 +101,7 @@ impl Coordinator {
         if let Some(state) = consumer {
             let data = group.data.get_mut();
             let context = self.context_of(name, self.now(), state.is_share);
+            data.member_seen_ms = stored.consumer_changed_ms;
             data.journal = Journal::new(Some(state.clone()));
             data.consumer = Some(Box::new(ConsumerGroup::restore(&context, state)));
         }
@@ -121,6 +123,10 @@ impl Coordinator {
 
     pub(crate) fn count(&self) -> usize {
         self.groups.len()
+    }
+
+    pub(super) fn is_at_limit(&self) -> bool {
+        self.count() >= self.config.groups_max
     }
 
     pub(crate) fn now(&self) -> Clocks {
@@ -190,13 +196,14 @@ impl Coordinator {
             return Ok(group);
         }
 
-        if self.groups.len() >= GROUPS_MAX {
+        if self.is_at_limit() {
+            self.reached_limit.notify_one();
             self.metrics.rejected.inc();
             tracing::warn!(
                 client_id = %caller.client_id,
                 reason = GROUP_LIMIT,
                 group = name,
-                limit = GROUPS_MAX,
+                limit = self.config.groups_max,
                 "rejected a new consumer group"
             );
             return Err(ErrorCode::CoordinatorNotAvailable);
@@ -229,6 +236,10 @@ impl Coordinator {
             // insertion.
             self.forget(&group);
             return Err(ErrorCode::NotCoordinator);
+        }
+
+        if self.is_at_limit() {
+            self.reached_limit.notify_one();
         }
         Ok(group)
     }
@@ -277,6 +288,9 @@ impl Coordinator {
     ) -> T {
         // The clock is read under the lock, so that time never goes back for one group.
         let now = self.now();
+        if data.has_members() {
+            data.member_seen_ms = Some(now.wall_ms);
+        }
         let result = action(data, now);
         if let Some(consumer) = &mut data.consumer {
             let out = consumer.take_output();

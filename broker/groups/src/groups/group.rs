@@ -4,6 +4,8 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use mainstem_broker_core::{ErrorCode, coordinator::Term};
+use mainstem_config::DORMANT_AFTER_MS;
+use mainstem_env::Timeline;
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, oneshot};
 
@@ -39,6 +41,9 @@ pub(crate) struct GroupData {
     pub(crate) consumer: Option<Box<ConsumerGroup>>,
     pub(super) journal: Journal,
     pub(crate) offsets: OffsetTable,
+    /// The last time at which the group was known to have a member, in milliseconds since the Unix
+    /// epoch. `None` for a loaded classic group, whose machine has that time.
+    pub(super) member_seen_ms: Option<i64>,
     waiters: HashMap<Token, Waiter>,
     next_token: Token,
     /// The earliest entry of this group in the timers' heap.
@@ -63,6 +68,7 @@ impl Group {
             data: Mutex::new(GroupData {
                 machine,
                 offsets,
+                member_seen_ms: None,
                 waiters: HashMap::new(),
                 next_token: 0,
                 consumer: None,
@@ -119,6 +125,21 @@ impl GroupData {
             && self.offsets.is_empty()
             && self.machine.can_be_forgotten()
             && !self.has_consumers()
+    }
+
+    /// Returns the milliseconds since the group last had a member or a commit, if that makes the
+    /// group dormant.
+    pub(crate) fn dormant_ms(&self, time: &Timeline) -> Option<i64> {
+        if self.has_members() || !self.machine.can_be_forgotten() {
+            return None;
+        }
+
+        let unused_ms = [self.machine.state_since_ms()]
+            .into_iter()
+            .chain(self.member_seen_ms)
+            .map(|stamp_ms| time.age_ms(stamp_ms))
+            .fold(self.offsets.unchanged_ms(time), i64::min);
+        (unused_ms > DORMANT_AFTER_MS).then_some(unused_ms)
     }
 
     /// Whether a record of the group may be in the log.
@@ -179,6 +200,12 @@ impl GroupData {
     /// Returns the rule by which the group's offsets expire (KIP-211).
     pub(crate) fn retention(&self) -> Retention {
         if let Some(group) = &self.consumer {
+            // A consumer of a quiet topic may have made its last commit long before it left.
+            if let Some(seen_ms) = self.member_seen_ms
+                && group.is_empty()
+            {
+                return Retention::SinceEmpty(seen_ms);
+            }
             return Retention::Unsubscribed(group.subscribed_topics());
         }
         match (self.machine.state(), self.machine.protocol_type()) {

@@ -14,6 +14,7 @@
 //!      │                                journal.rs what is stored of them
 //!      │                                offsets.rs the committed offsets
 //!      ├─ upkeep.rs       retention of offsets, topics that are gone
+//!      ├─ room.rs         deletion of dormant groups at the limit of groups
 //!      ├─ replay.rs       loading and unloading, for the runtime in `mainstem_broker_core::coordinator`
 //!      └─ world.rs        the seam to the metadata
 //!   store.rs              the records of `__consumer_offsets`, in Kafka's own format
@@ -44,6 +45,7 @@ mod offsets;
 mod replay;
 mod requests;
 mod rights;
+mod room;
 mod share_groups;
 mod store;
 mod subscription;
@@ -114,6 +116,9 @@ impl Groups {
             };
             load_all(&groups.coordinator).await;
             groups.follow();
+            if core.config.may_end_dormant_groups() {
+                room::start(&groups.coordinator);
+            }
             Ok(groups)
         })
     }

@@ -195,6 +195,19 @@ impl OffsetTable {
         }
     }
 
+    /// Returns the age of the newest commit: 0 during a transaction, and `i64::MAX` without commits.
+    pub(crate) fn unchanged_ms(&self, time: &Timeline) -> i64 {
+        if !self.pending.is_empty() || !self.writing.is_empty() {
+            return 0;
+        }
+
+        self.topics
+            .values()
+            .flat_map(BTreeMap::values)
+            .map(|committed| time.age_ms(committed.stored.commit_ms))
+            .fold(i64::MAX, i64::min)
+    }
+
     /// Returns the commits whose retention has expired (KIP-211).
     pub(crate) fn expired(
         &self,

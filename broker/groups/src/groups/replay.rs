@@ -10,7 +10,7 @@ use mainstem_broker_core::{
     ErrorCode,
     coordinator::{BatchKind, Coordinated, ReplayRecord, Runtime, Term},
 };
-use mainstem_record::{ControlType, Offset, ProducerId};
+use mainstem_record::{ControlType, ProducerId};
 
 use super::{
     consumer::ConsumerGroupState,
@@ -35,6 +35,9 @@ pub(crate) struct Replayed {
 pub(crate) struct StoredGroup {
     pub(crate) classic: Option<Snapshot>,
     pub(crate) consumer: ConsumerGroupState,
+    /// The timestamp of the last record of `consumer`. A member that leaves raises the group's
+    /// epoch, so an empty group has been empty since then.
+    pub(crate) consumer_changed_ms: Option<i64>,
     pub(crate) offsets: OffsetTable,
 }
 
@@ -56,7 +59,7 @@ impl Coordinated for Coordinator {
                 return replayed.end_transaction(producer, control == ControlType::Commit);
             }
         };
-        replayed.take(record.offset, record.key, record.value, producer);
+        replayed.take(record, producer);
     }
 
     fn load(self: &Arc<Self>, term: &Arc<Term>, replayed: Replayed) {
@@ -122,38 +125,36 @@ impl Replayed {
     }
 
     /// Applies the next record. A record with a `producer` is pending until that producer's marker.
-    fn take(&mut self, at: Offset, key: &[u8], value: Option<&[u8]>, producer: Option<ProducerId>) {
-        let entry = match store::decode(key, value) {
+    fn take(&mut self, record: &ReplayRecord<'_>, producer: Option<ProducerId>) {
+        let entry = match store::decode(record.key, record.value) {
             Ok(entry) => entry,
             Err(error) => {
                 self.unreadable += 1;
-                tracing::debug!(offset = at.0, %error, "failed to decode group record");
+                tracing::debug!(offset = record.offset.0, %error, "failed to decode group record");
                 return;
             }
         };
-        if value.is_some() {
-            return self.apply(at, entry, producer);
+        if record.value.is_some() {
+            return self.apply(record, entry, producer);
         }
 
         let (Entry::Group { group, .. }
         | Entry::Consumer { group, .. }
         | Entry::Offset { group, .. }) = &entry;
         let name = group.clone();
-        self.apply(at, entry, producer);
+        self.apply(record, entry, producer);
         self.forget_if_empty(&name);
     }
 
-    fn apply(&mut self, at: Offset, entry: Entry, producer: Option<ProducerId>) {
+    fn apply(&mut self, source: &ReplayRecord<'_>, entry: Entry, producer: Option<ProducerId>) {
         match entry {
             Entry::Group { group, value } => {
                 self.groups.entry(group).or_default().classic = value;
             }
             Entry::Consumer { group, record } => {
-                self.groups
-                    .entry(group)
-                    .or_default()
-                    .consumer
-                    .replay(record);
+                let stored = self.groups.entry(group).or_default();
+                stored.consumer.replay(record);
+                stored.consumer_changed_ms = Some(source.timestamp.0);
             }
             Entry::Offset {
                 group,
@@ -175,7 +176,7 @@ impl Replayed {
                         let committed = Committed {
                             stored,
                             topic: None,
-                            at,
+                            at: source.offset,
                         };
                         match producer {
                             Some(by) => table.add_pending(by, &topic, partition, committed),
@@ -200,10 +201,20 @@ impl StoredGroup {
 
 #[cfg(test)]
 mod tests {
-    use mainstem_record::{LeaderEpoch, PartitionIndex};
+    use mainstem_record::{LeaderEpoch, Offset, PartitionIndex, TimestampMs};
 
     use super::*;
     use crate::groups::store::StoredOffset;
+
+    fn record<'a>(key: &'a [u8], value: Option<&'a [u8]>) -> ReplayRecord<'a> {
+        ReplayRecord {
+            offset: Offset::ZERO,
+            timestamp: TimestampMs(0),
+            key,
+            value,
+            batch: BatchKind::Plain,
+        }
+    }
 
     fn write_offset(replayed: &mut Replayed, topic: &str, exists: bool, by: Option<ProducerId>) {
         let stored = StoredOffset {
@@ -214,7 +225,7 @@ mod tests {
         };
         let key = store::offset_key("group", topic, PartitionIndex(0)).expect("key");
         let value = exists.then(|| store::offset_value(&stored).expect("value"));
-        replayed.take(Offset::ZERO, &key, value.as_deref(), by);
+        replayed.take(&record(&key, value.as_deref()), by);
     }
 
     #[test]
@@ -229,7 +240,7 @@ mod tests {
         assert_eq!(replayed.groups.len(), 0);
 
         let key = store::group_key("group").expect("key");
-        replayed.take(Offset::ZERO, &key, None, None);
+        replayed.take(&record(&key, None), None);
         assert_eq!(replayed.groups.len(), 0, "a tombstone alone");
     }
 

@@ -51,7 +51,7 @@ pub(crate) fn start(coordinator: &Arc<Coordinator>) {
 }
 
 /// Sleeps for `duration`. Returns false if the broker stops first.
-async fn sleep(coordinator: &Coordinator, duration: Duration) -> bool {
+pub(super) async fn sleep(coordinator: &Coordinator, duration: Duration) -> bool {
     tokio::select! {
         biased;
         () = coordinator.world.stop().cancelled() => false,

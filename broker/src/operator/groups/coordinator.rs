@@ -39,6 +39,10 @@ pub(crate) struct Snapshot {
     /// The earlier lag times from which the trend is measured. Empty if there are none.
     #[serde(default)]
     pub(super) baseline: TopicLagTimes,
+    /// True if the group has had neither a member nor a commit for over 7 days. False from a
+    /// coordinator of release 0.7.0.
+    #[serde(default)]
+    pub(super) is_dormant: bool,
 }
 
 /// The committed offset of a partition, or the start offset of a share group.
@@ -176,6 +180,7 @@ impl Operator {
         Ok(Snapshot {
             uncommitted: uncommitted(&self.core().image(), &members, &commits),
             last_commits_ms: self.0.broker.groups().last_commits_ms(id),
+            is_dormant: self.0.broker.groups().is_dormant(id),
             baseline: self.0.lag_samples.baseline(id, self.core().env.now()),
             group,
             members,

@@ -29,7 +29,8 @@ pub struct LaggingGroups {
 }
 
 impl Operator {
-    /// Returns the `limit` groups with the most lag among the groups that `caller` may describe.
+    /// Returns the `limit` groups with the most lag among the groups that `caller` may describe,
+    /// except dormant ones.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad limit.
@@ -53,7 +54,8 @@ impl Operator {
         for _ in 0..PAGES_MAX {
             let mut page = self.snapshots(caller, "", &paging).await?;
             groups += page.items.len();
-            page.items.retain(|snapshot| !snapshot.commits.is_empty());
+            page.items
+                .retain(|snapshot| !snapshot.commits.is_empty() && !snapshot.is_dormant);
             let found = self.with_lag(page.items).await;
             complete &= page.unreachable.is_empty();
             complete &= found.iter().all(|group| group.lag.is_some());

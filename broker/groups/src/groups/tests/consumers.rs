@@ -176,7 +176,7 @@ async fn a_recreated_topic_is_revoked_and_assigned_again() {
 }
 
 #[tokio::test]
-async fn offsets_expire_when_their_topic_is_unsubscribed_and_the_group_with_the_last() {
+async fn offsets_expire_a_retention_after_the_last_member_left_and_the_group_with_them() {
     let world = TestWorld::new();
     let groups = world.start(GroupConfig {
         consumer_session_ms: 3_600_000,
@@ -193,6 +193,8 @@ async fn offsets_expire_when_their_topic_is_unsubscribed_and_the_group_with_the_
     world.advance(Duration::from_secs(1200)).await;
     assert_eq!(fetch(&groups, "g").await.offset, Offset(7));
     beat(&groups, owning("a", -1, &[])).await.unwrap();
+    world.advance(Duration::from_secs(540)).await;
+    assert_eq!(fetch(&groups, "g").await.offset, Offset(7));
     world.advance(Duration::from_secs(60)).await;
     assert_eq!((groups.count(), world.survivors().len()), (0, 0));
 }
