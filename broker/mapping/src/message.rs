@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mainstem_broker_core::codec::{Reader, Writer};
 use mainstem_env::Timeline;
 
-use crate::Author;
+use crate::{Author, topic::has_control_character};
 
 /// The bytes that a queued message is charged in addition to its payload, topic and properties.
 pub const QUEUED_OVERHEAD_BYTES: usize = 128;
@@ -122,6 +122,30 @@ impl MessageProperties {
     #[inline]
     pub fn describe(&self, payload: &[u8]) -> bool {
         self.payload_format != Some(1) || std::str::from_utf8(payload).is_ok()
+    }
+
+    /// Whether subscribers get every property. They get no string with a control character.
+    #[inline]
+    pub fn are_deliverable(&self) -> bool {
+        self.user
+            .iter()
+            .flat_map(|(name, value)| [name, value])
+            .chain(&self.content_type)
+            .chain(&self.response_topic)
+            .all(|text| !has_control_character(text.as_bytes()))
+    }
+
+    /// Returns the properties that subscribers get. A stored message may have others, with which
+    /// it could not be published again.
+    #[must_use]
+    pub fn deliverable(&self) -> Self {
+        let is_safe = |text: &String| !has_control_character(text.as_bytes());
+        let mut kept = self.clone();
+        kept.content_type.take_if(|text| !is_safe(text));
+        kept.response_topic.take_if(|text| !is_safe(text));
+        kept.user
+            .retain(|(name, value)| is_safe(name) && is_safe(value));
+        kept
     }
 
     /// The heap memory that the properties take, in bytes.

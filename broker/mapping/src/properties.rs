@@ -145,19 +145,19 @@ fn take(
     payload: &[u8],
     share: &impl Fn(&[u8]) -> Bytes,
 ) -> bool {
-    let Some(name) = text(name) else { return false };
-    if name == CONTENT_TYPE {
+    // The escape does not count against the length of a name.
+    let escaped = name.strip_prefix(ESCAPE.as_bytes());
+    let Some(name) = text(escaped.unwrap_or(name)) else {
+        return false;
+    };
+    if escaped.is_none() && name == CONTENT_TYPE {
         properties.content_type = text(value).map(str::to_owned);
         return properties.content_type.is_some();
     }
+    if escaped.is_none() && name.starts_with(RESERVED_PREFIX) {
+        return take_reserved(properties, name, value, payload, share);
+    }
 
-    let user_name = match name.strip_prefix(ESCAPE) {
-        Some(escaped) => escaped,
-        None if name.starts_with(RESERVED_PREFIX) => {
-            return take_reserved(properties, name, value, payload, share);
-        }
-        None => name,
-    };
     let Some(value) = text(value) else {
         return false;
     };
@@ -165,9 +165,7 @@ fn take(
         return false;
     }
 
-    properties
-        .user
-        .push((user_name.to_owned(), value.to_owned()));
+    properties.user.push((name.to_owned(), value.to_owned()));
     true
 }
 

@@ -58,6 +58,9 @@ pub enum ConnectError {
     /// The CONNECT is rejected because the will's topic is invalid or reserved (v5 0x90).
     #[error("will topic is invalid or not allowed")]
     WillTopic,
+    /// The CONNECT is rejected because subscribers would not get a property of the will (v5 0x83).
+    #[error("a will property has a control character")]
+    WillProperty,
     /// The CONNECT is rejected because the will is larger than `mqtt.will.max.bytes` (v5 0x95).
     #[error("will message is too large")]
     WillTooLarge,

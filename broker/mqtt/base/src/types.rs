@@ -22,6 +22,10 @@ pub struct Publish {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[repr(u8)]
 pub enum Rejection {
+    /// A user property, the content type or the response topic has a control character, so
+    /// subscribers would not get that property.
+    #[error("a property has a control character")]
+    Property = 0x83,
     /// The client may not publish to this topic.
     #[error("not authorized")]
     NotAuthorized = 0x87,
@@ -85,7 +89,8 @@ pub fn append_error(error: &AppendError) -> PublishError {
 
 impl Rejection {
     /// All rejections, so that their counters can be registered at the start.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
+        Self::Property,
         Self::NotAuthorized,
         Self::TopicNameInvalid,
         Self::TooLarge,
@@ -96,6 +101,7 @@ impl Rejection {
     /// The reason in metrics and in the log.
     pub const fn label(self) -> &'static str {
         match self {
+            Self::Property => "property",
             Self::NotAuthorized => "not_authorized",
             Self::TopicNameInvalid => "topic",
             Self::TooLarge => "too_large",

@@ -9,11 +9,15 @@ use super::Publisher;
 
 impl Publisher {
     /// Rejects a publish whose topic is reserved or invalid, whose payload contradicts the format
-    /// indicator, or whose retained payload is too large.
+    /// indicator, whose properties subscribers would not get, or whose retained payload is too
+    /// large.
     pub(crate) fn check_publish(&self, publish: &Publish) -> Result<(), PublishError> {
         self.check_topic(&publish.topic)?;
         if !publish.properties.describe(&publish.payload) {
             return Err(Rejection::PayloadFormat.into());
+        }
+        if !publish.properties.are_deliverable() {
+            return Err(Rejection::Property.into());
         }
         if publish.retain && publish.payload.len() > self.core.config.mqtt.retained_bytes_max {
             return Err(Rejection::TooLarge.into());

@@ -71,6 +71,7 @@ impl Session {
             if publish.payload.len() > BURST_BYTES_MAX
                 || own.has_costly_check(publish.payload)
                 || !publish.properties.describe(publish.payload)
+                || !publish.properties.are_deliverable()
             {
                 break;
             }

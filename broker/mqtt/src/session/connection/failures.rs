@@ -15,6 +15,7 @@ use crate::{
 
 fn cause_of(rejection: Rejection) -> &'static str {
     match rejection {
+        Rejection::Property => "one of its properties has a control character",
         Rejection::NotAuthorized => "it was denied: the ACLs forbid it, or the topic is closed",
         Rejection::TopicNameInvalid => "its topic name is invalid",
         Rejection::TooLarge => "it is too large",

@@ -18,6 +18,7 @@ use mainstem_broker_mqtt_base::{Publish, PublishError, Rejection, append_error};
 use mainstem_broker_mqtt_delayed::Submitter;
 use mainstem_broker_mqtt_retained::Candidate;
 use mainstem_broker_security::PublishKind;
+use mainstem_config::V3Rejection;
 use mainstem_log::{Ack, Append, AppendChain, AppendError};
 
 use super::handle::Session;
@@ -299,8 +300,11 @@ impl Session {
         publish: &mut Publish,
         attempt: Option<Qos2Attempt>,
     ) -> Result<Option<Candidate>, PublishError> {
+        // A rejection that the client does not notice would lose the whole message.
+        let v3_refusal = self.connections.core.config.mqtt.v3_refusal;
+        let notices_rejection = self.is_v5 || v3_refusal == V3Rejection::Disconnect;
         // A QoS 2 resend may be stored already, so it must not be rejected.
-        let may_be_rejected = self.is_v5
+        let may_be_rejected = notices_rejection
             && publish.qos > QoS::AtMostOnce
             && attempt.is_none_or(|attempt| attempt.is_first);
         let admitted = self

@@ -76,7 +76,7 @@ impl Wills {
             qos: will.qos,
             retain: will.retain,
             packet_id: 0,
-            properties: will.properties.clone(),
+            properties: will.properties.deliverable(),
         };
 
         while self
@@ -206,6 +206,10 @@ impl Wills {
         {
             return Err(ConnectError::WillTopic);
         }
+        if !will.properties.are_deliverable() {
+            return Err(ConnectError::WillProperty);
+        }
+
         let user = will
             .properties
             .user

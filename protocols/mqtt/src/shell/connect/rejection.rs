@@ -50,6 +50,10 @@ pub(super) fn session_error(error: ConnectError) -> DecodeError {
             ReasonCode::TOPIC_NAME_INVALID,
             "will topic is invalid or not allowed",
         ),
+        ConnectError::WillProperty => (
+            ReasonCode::IMPLEMENTATION_SPECIFIC_ERROR,
+            "a will property has a control character",
+        ),
         ConnectError::WillTooLarge => (ReasonCode::PACKET_TOO_LARGE, "will message is too large"),
         ConnectError::TooManySessions => (ReasonCode::QUOTA_EXCEEDED, "too many sessions"),
         ConnectError::Unavailable => (
