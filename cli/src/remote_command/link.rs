@@ -148,7 +148,7 @@ pub(crate) struct LinkArguments {
     /// The most bytes of messages in a second, such as 1MB, in each direction [default: no limit].
     #[arg(long, value_name = "SIZE", value_parser = units::bytes::<u64>)]
     max_bytes_per_second: Option<u64>,
-    /// block or set-aside: whether a message that the remote rejects stops the link, or is kept
+    /// block or set-aside: whether a message that its destination rejects stops the link, or is kept
     /// for `link retry` while other topics go on [default: block].
     #[arg(long, value_name = "ACTION")]
     on_reject: Option<String>,

@@ -30,7 +30,7 @@ pub struct SetAsideTopic {
     pub topic: String,
     /// The number of messages.
     pub messages: u64,
-    /// The reason for which the remote has rejected the first message.
+    /// The reason for which the destination has rejected the first message.
     pub reason: String,
 }
 

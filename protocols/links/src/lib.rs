@@ -21,7 +21,8 @@
 //! - I-LINK-1: a position passes only records that the remote has acknowledged, that are set aside durably,
 //!   or that are skipped and counted (`outbox.rs`).
 //! - I-LINK-2: each connection sends from the first unacknowledged record on, in the order of each partition.
-//! - I-LINK-3: an inbound message is acknowledged only when it is durable here (`mqtt/inbound.rs`).
+//! - I-LINK-3: an inbound message is acknowledged only when it is durable here, in its topic or set aside,
+//!   or when it is skipped and counted (`mqtt/inbound.rs`).
 //! - I-LINK-4: a record that a link has stored never leaves by the same link (`decode.rs`).
 //! - I-LINK-5: no record of a former owner is stored after a record of a later owner
 //!   (`ownership.rs`).

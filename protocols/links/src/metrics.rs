@@ -16,8 +16,9 @@ pub(crate) enum Skip {
     Retention,
     /// The record cannot be decoded.
     Corrupt,
+    /// An inbound QoS 0 message is too large. The remote would not resend it to a blocked link.
     TooLarge,
-    /// The other side takes no such topic or payload.
+    /// An inbound MQTT message is outside `--in`, or is invalid and has QoS 0.
     Invalid,
     Expired,
     /// The ACLs of the link's user deny the record.
@@ -94,7 +95,7 @@ impl Metrics {
                     "Whether the link has had records for a minute without getting on."
                 )?,
                 metric!(registry, IntGaugeVec "mainstem_link_set_aside_records" ["link"],
-                    "Records that the link has set aside, because the remote has rejected them or \
+                    "Records that the link has set aside, because the destination has rejected them or \
                      an earlier one."
                 )?,
                 metric!(registry, IntGaugeVec "mainstem_link_lag_records" ["link"],

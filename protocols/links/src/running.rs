@@ -160,6 +160,7 @@ impl Running {
             () = self.discarded.cancelled() => {}
             () = self.feeds.run(self) => {}
             () = self.set_aside.run(self) => {}
+            () = self.set_aside.inbound.run(self), if !self.link.paused => {}
             () = self.attempt_forever(), if !self.link.paused => {}
             () = checkpoints => {}
             () = gauges => {}
@@ -355,7 +356,9 @@ impl Running {
         } else if let Some(down) = condition.down_for(now) {
             format!("has been disconnected for {} s", down.as_secs())
         } else if set_aside > 0 {
-            format!("has set aside {set_aside} of its messages, which the remote has rejected")
+            format!(
+                "has set aside {set_aside} of its messages, which their destination has rejected"
+            )
         } else {
             return None;
         };

@@ -142,7 +142,7 @@ pub(crate) fn merged(
     serde_json::from_value(Value::Object(options))
 }
 
-/// Whether a message that the remote rejects is set aside, instead of blocking the link.
+/// Whether a message that its destination rejects is set aside, instead of blocking the link.
 pub(crate) fn sets_aside(spec: &LinkSpec) -> bool {
     spec.on_reject.as_deref() == Some("set-aside")
 }

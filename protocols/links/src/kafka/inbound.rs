@@ -2,11 +2,13 @@
 //! without a group.
 //!
 //! This file runs the fetches. [`placement`] chooses where a partition begins, [`copier`] stores
-//! the fetched records, and [`lag`] measures what is left to fetch.
+//! the fetched records, and [`lag`] measures what is left to fetch. [`retry`] stores the records
+//! that were set aside.
 
 mod copier;
 mod lag;
 mod placement;
+pub(super) mod retry;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -13,7 +13,6 @@ use mainstem_record::{
 use crate::{
     failure::Failure,
     loops::{MARK_HEADER, Mark, Way},
-    metrics::Skip,
     running::Running,
 };
 
@@ -24,7 +23,6 @@ const RECORD_OVERHEAD_BYTES: usize = 21;
 
 /// The reason for which the topic rejects a record.
 pub(super) enum Unfit {
-    Never(Skip),
     /// A config rejects the record, and an operator can change that config.
     Invalid(String),
     /// The node stopped during the check against the topic's schema.
@@ -94,6 +92,10 @@ impl<'a> LocalTopic<'a> {
         })
     }
 
+    pub(super) fn name(&self) -> &str {
+        &self.topic.name
+    }
+
     pub(super) fn mark(&self, record: &RecordView<'_>) -> Mark {
         let key = record.key.unwrap_or_default();
         let value = record.value.unwrap_or_default();
@@ -108,6 +110,7 @@ impl<'a> LocalTopic<'a> {
         mark: &Mark,
     ) -> Result<EncodedRecord, Unfit> {
         let invalid = |why| Unfit::Invalid(format!("local topic {}: {why}", self.topic.name));
+        let too_large = || invalid("the record exceeds its max.message.bytes");
         if self.needs_key && record.key.is_none() {
             return Err(invalid("it is compacted, and the record has no key"));
         }
@@ -118,7 +121,7 @@ impl<'a> LocalTopic<'a> {
             .value
             .is_some_and(|batch| batch.len() > self.batch_bytes_max)
         {
-            return Err(Unfit::Never(Skip::TooLarge));
+            return Err(too_large());
         }
 
         let mark = (MARK_HEADER, Some(mark.as_str().as_bytes()));
@@ -136,7 +139,7 @@ impl<'a> LocalTopic<'a> {
         let encoded = EncodedRecord::new(record.key, record.value, headers);
 
         if encoded.size_bytes() + RECORD_OVERHEAD_BYTES > self.batch_bytes_max {
-            Err(Unfit::Never(Skip::TooLarge))
+            Err(too_large())
         } else {
             Ok(encoded)
         }

@@ -26,7 +26,7 @@ use mainstem_env::Env;
 use parking_lot::Mutex;
 
 use self::cluster::{Cluster, Missing, Right};
-pub(crate) use self::start::ends;
+pub(crate) use self::{inbound::retry::store_again, start::ends};
 use crate::{LinkSpec, failure::Failure, remote::Remote, running::Running};
 
 /// The interval at which a transport reports the progress of a large request or response.

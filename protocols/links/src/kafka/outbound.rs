@@ -28,8 +28,7 @@ use super::{
     remote_names, topic_name,
 };
 use crate::{
-    condition::Transit, failure::Failure, metrics::Skip, outbox::Outgoing, running::Running,
-    spec::sets_aside,
+    condition::Transit, failure::Failure, outbox::Outgoing, running::Running, spec::sets_aside,
 };
 
 /// The bounds on a request's size before compression. Requests begin small and grow to the bytes
@@ -511,14 +510,8 @@ impl<'a> Producer<'a> {
             {
                 rejected.extend(queue.rejected()?);
             }
-            Some(MessageTooLarge | RecordListTooLarge) => {
-                if let Some(outgoing) = queue.rejected()? {
-                    outbox.skip(outgoing.sequence, Skip::TooLarge);
-                }
-            }
-            // A topic's config causes these errors and may reject every record, so the operator
-            // decides.
-            Some(InvalidRecord | InvalidTimestamp) => {
+            // A topic's config causes these errors, so the operator decides.
+            Some(MessageTooLarge | RecordListTooLarge | InvalidRecord | InvalidTimestamp) => {
                 if let Some(outgoing) = queue.rejected()? {
                     return Err(Failure::blocked_at(&outgoing.source, why()));
                 }

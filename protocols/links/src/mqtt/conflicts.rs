@@ -87,7 +87,10 @@ pub(super) async fn resolve(
         let is_outdated = contests.end(topic, begun)
             || open.contains(topic)
             || conflicts.restored.contains_key(topic)
-            || is_unsent(link, topic, latest, now);
+            || is_unsent(link, topic, latest, now)
+            || arrival
+                .crossed_from_ms
+                .is_some_and(|from_ms| is_published_since(latest, from_ms));
         if !is_outdated {
             refill.note_replaced(topic, latest.is_some(), now);
             // A restart must not send the site's value again, which would undo the remote's message.
@@ -136,6 +139,11 @@ async fn look_up(
     Ok(latest)
 }
 
+/// Whether the site has published its value or deletion of a topic at `from_ms` or later.
+fn is_published_since(latest: Option<&(RetainedRecord, bool)>, from_ms: i64) -> bool {
+    matches!(latest, Some((record, false)) if record.message.timestamp_ms >= from_ms)
+}
+
 /// Whether the link is going to send the site's value or deletion of a topic, which is not open in the outbox.
 fn is_unsent(
     link: &Running,
@@ -170,7 +178,7 @@ pub(super) fn restoration(link: &Running, topic: &str, value: Option<&Message>) 
     };
     if let Some(message) = value {
         publish.payload = message.payload.clone();
-        publish.properties = message.properties.clone();
+        publish.properties = message.properties.deliverable();
         publish.properties.expiry_s = message.seconds_left(&link.remote.env.timeline());
     }
     publish

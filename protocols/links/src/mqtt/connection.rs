@@ -204,6 +204,7 @@ impl<'a> Connection<'a> {
 
             self.decode()?;
             self.prepare_write(now);
+            self.outbound.check_blocked()?;
             self.report_transit();
 
             let may_publish = self.is_set_up && !self.is_writing;
@@ -476,16 +477,11 @@ impl<'a> Connection<'a> {
             match incoming {
                 Incoming::Packet(packet) => self.handle(packet)?,
                 Incoming::Unfit {
-                    why,
+                    flaw,
                     topic,
                     qos,
                     packet_id,
-                } => self.arrive(Arrival::new(
-                    qos,
-                    packet_id,
-                    Content::Skipped(why, topic),
-                    0,
-                ))?,
+                } => self.arrive(Arrival::of_unfit(flaw, topic, qos, packet_id))?,
             }
         }
         if has_progress || !self.frames.buffer.is_empty() {
@@ -497,6 +493,7 @@ impl<'a> Connection<'a> {
     fn arrive(&mut self, mut arrival: Arrival) -> Result<(), Failure> {
         arrival.localize(self.link, &self.filters);
         if let Content::Message(publish) = &arrival.content
+            && arrival.unfit.is_none()
             && self.link.selection.sends(&publish.topic)
         {
             let now = self.link.remote.env.now();

@@ -33,6 +33,15 @@ const DROPPABLE: [(&str, PropertyId); 6] = [
     ("message-expiry", PropertyId::MessageExpiryInterval),
 ];
 
+/// The reason for which a message is not encoded.
+pub(super) enum Unsendable {
+    Skipped(Skip),
+    /// The packet exceeds the remote's limit.
+    TooLarge,
+    /// The remote's name for the topic is invalid.
+    Invalid,
+}
+
 pub(super) struct Encoder<'a> {
     link: &'a Running,
     terms: Terms,
@@ -66,11 +75,11 @@ impl<'a> Encoder<'a> {
         packet_id: Option<PacketId>,
         time: &Timeline,
         out: &mut BytesMut,
-    ) -> Result<Option<Definition>, Skip> {
+    ) -> Result<Option<Definition>, Unsendable> {
         let remote = &self.link.remote;
         let terms = self.terms;
         if message.has_expired(time) {
-            return Err(Skip::Expired);
+            return Err(Unsendable::Skipped(Skip::Expired));
         }
 
         let name = rename(
@@ -79,7 +88,7 @@ impl<'a> Encoder<'a> {
             &remote.spec.remote_prefix,
         );
         if !topic::is_safe_name(&name) {
-            return Err(Skip::Invalid);
+            return Err(Unsendable::Invalid);
         }
 
         let keeps_expiry = self.dropped & PropertyId::MessageExpiryInterval.bit() == 0;
@@ -112,10 +121,10 @@ impl<'a> Encoder<'a> {
         }
 
         let encoded = plain.encode(&terms.peer, out);
-        encoded.map(|()| None).map_err(|_| Skip::TooLarge)
+        encoded.map(|()| None).map_err(|_| Unsendable::TooLarge)
     }
 
-    fn properties(&self, message: &Message) -> Result<Vec<u8>, Skip> {
+    fn properties(&self, message: &Message) -> Result<Vec<u8>, Unsendable> {
         if !self.terms.peer.version.is_v5() {
             return Ok(Vec::new());
         }
@@ -126,7 +135,7 @@ impl<'a> Encoder<'a> {
             .marker
             .mark(Way::Out, &message.topic, &[], &message.payload);
         if mark.in_properties(user) == Passed::SameWay {
-            return Err(Skip::Loop);
+            return Err(Unsendable::Skipped(Skip::Loop));
         }
 
         if self.dropped & PropertyId::UserProperty.bit() != 0 {
@@ -144,7 +153,7 @@ impl<'a> Encoder<'a> {
         let mut added = PropertyWriter::new();
         for (name, value) in own.into_iter().flatten().take(room) {
             let written = added.user(name.as_bytes(), value.as_bytes());
-            written.map_err(|_| Skip::Invalid)?;
+            written.map_err(|_| Unsendable::Invalid)?;
         }
 
         let kept = properties_down(&message.properties).without(self.dropped);

@@ -1,32 +1,34 @@
 //! Decodes the remote's bytes into packets. This module does no I/O.
 //!
-//! A PUBLISH that is too large or illegal is skipped without being buffered. Closing the connection
-//! would not help, because the remote's session would resend the message forever.
+//! A PUBLISH that is too large or illegal is reported with its topic and packet id, so that the link
+//! can block at that message or pass it. A PUBLISH that is too large is not buffered.
 
-use bytes::{Buf as _, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 use mainstem_mqtt::codec::{
     DecodeError, PacketId, QoS, Version, client::ServerPacket, frame, varint,
 };
-
-use crate::metrics::Skip;
 
 /// The first four bits of a PUBLISH.
 const PUBLISH: u8 = 3;
 /// The largest packet of any other type.
 const CONTROL_BYTES_MAX: usize = 256 << 10;
-/// The length of a skipped message's topic that is kept for the log.
-const SHOWN_TOPIC_BYTES: usize = 200;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Incoming {
     Packet(ServerPacket),
     /// A PUBLISH that cannot be stored.
     Unfit {
-        why: Skip,
+        flaw: Flaw,
         topic: String,
         qos: QoS,
         packet_id: Option<PacketId>,
     },
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Flaw {
+    TooLarge { packet_bytes: usize },
+    Malformed { error: DecodeError, body: Bytes },
 }
 
 pub(super) struct Frames {
@@ -40,7 +42,7 @@ pub(super) struct Frames {
 
 /// Decodes the header of a PUBLISH that cannot be stored. Returns `None` if `body` ends before the
 /// packet id.
-fn unfit(first: u8, body: &[u8], why: Skip) -> Option<Result<Incoming, DecodeError>> {
+fn unfit(first: u8, body: &[u8], flaw: Flaw) -> Option<Result<Incoming, DecodeError>> {
     let Some(qos) = QoS::from_bits((first >> 1) & 0b11) else {
         return Some(Err(DecodeError::malformed("invalid QoS 3 in PUBLISH")));
     };
@@ -53,10 +55,9 @@ fn unfit(first: u8, body: &[u8], why: Skip) -> Option<Result<Incoming, DecodeErr
             id => id,
         },
     };
-    let shown = topic.get(..SHOWN_TOPIC_BYTES).unwrap_or(topic);
     Some(Ok(Incoming::Unfit {
-        why,
-        topic: String::from_utf8_lossy(shown).into_owned(),
+        flaw,
+        topic: String::from_utf8_lossy(topic).into_owned(),
         qos,
         packet_id,
     }))
@@ -93,7 +94,10 @@ impl Frames {
         if is_publish && frame_bytes > self.publish_bytes_max {
             let body = rest.get(length_bytes..).unwrap_or_default();
             let whole = body.get(..body_bytes as usize);
-            return match unfit(first, whole.unwrap_or(body), Skip::TooLarge) {
+            let flaw = Flaw::TooLarge {
+                packet_bytes: frame_bytes,
+            };
+            return match unfit(first, whole.unwrap_or(body), flaw) {
                 None if whole.is_some() => Err(DecodeError::malformed("truncated PUBLISH")),
                 None => Ok(None),
                 Some(found) => {
@@ -109,7 +113,13 @@ impl Frames {
         let body = frame.body.clone();
         match ServerPacket::decode(frame, self.version) {
             Ok(packet) => Ok(Some(Incoming::Packet(packet))),
-            Err(error) if is_publish => unfit(first, &body, Skip::Invalid).ok_or(error)?.map(Some),
+            Err(error) if is_publish => {
+                let flaw = Flaw::Malformed {
+                    error,
+                    body: body.clone(),
+                };
+                unfit(first, &body, flaw).ok_or(error)?.map(Some)
+            }
             Err(error) => Err(error),
         }
     }
@@ -156,10 +166,19 @@ mod tests {
         frames
             .buffer
             .extend_from_slice(b"\x32\x80\x80\x01\x00\x01t\x00\x09");
-        let Ok(Some(Incoming::Unfit { why, packet_id, .. })) = frames.next() else {
-            panic!("not skipped");
+        let Ok(Some(Incoming::Unfit {
+            flaw, packet_id, ..
+        })) = frames.next()
+        else {
+            panic!("not reported");
         };
-        assert_eq!((why, packet_id), (Skip::TooLarge, PacketId::new(9)));
+        assert_eq!(
+            flaw,
+            Flaw::TooLarge {
+                packet_bytes: 16_388
+            }
+        );
+        assert_eq!(packet_id, PacketId::new(9));
         for _ in 0..16_384 - 5 {
             frames.buffer.extend_from_slice(b"\xd0");
             assert_eq!((frames.next(), frames.buffer.len()), (Ok(None), 0));

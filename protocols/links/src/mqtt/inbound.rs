@@ -1,10 +1,11 @@
 //! Stores the remote's messages in order of arrival, and issues a receipt for each message that may
-//! be acknowledged (I-LINK-3).
+//! be acknowledged (I-LINK-3). [`super::unfit`] handles the messages that this cluster rejects.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use mainstem_broker::{
-    AppendOrder, Publish, PublishError, QoS, Rejection, Sender, USER_PROPERTIES_MAX,
+    AppendOrder, MessageProperties, Publish, PublishError, Sender, USER_PROPERTIES_MAX,
 };
 use mainstem_broker_core::routing::wire::Guard;
 use mainstem_broker_mapping::topic;
@@ -14,12 +15,20 @@ use mainstem_mqtt::{
 };
 use tokio::sync::mpsc;
 
-use super::{conflicts, login::version, rename, two_way::Contests};
+use super::{
+    conflicts,
+    frames::Flaw,
+    login::version,
+    rename,
+    two_way::Contests,
+    unfit::{self, Unfit},
+};
 use crate::{
     failure::Failure,
     loops::{MARK_PROPERTY, Passed, Way},
     metrics::Skip,
     running::Running,
+    set_aside::InboundWriter,
 };
 
 /// The most messages that are read and not yet acknowledged.
@@ -29,7 +38,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// After this long without storing a message, the link reports the error and reconnects.
 const RETRY_FOR: Duration = Duration::from_secs(20);
 
-/// The acknowledgement that is due once a message is stored or skipped.
+/// The acknowledgement that is due once a message is stored, set aside or skipped.
 #[derive(Clone, Copy)]
 pub(super) struct Receipt {
     pub(super) ack: Option<(AckKind, PacketId)>,
@@ -55,6 +64,12 @@ pub(super) struct Arrival {
     pub(super) restore: Option<Box<Publish>>,
     /// True if a conflict has taken RETAIN from the message. An empty message is still a deletion.
     pub(super) has_lost_retain: bool,
+    /// For a retried message, the time from which a value of the site has crossed the message.
+    pub(super) crossed_from_ms: Option<i64>,
+    /// The reason for which this cluster does not take the message, once that is known.
+    pub(super) unfit: Option<Box<Unfit>>,
+    /// True if the message goes to the set-aside messages, and not to its topic.
+    pub(super) is_set_aside: bool,
 }
 
 impl Arrival {
@@ -75,6 +90,9 @@ impl Arrival {
             contest: None,
             restore: None,
             has_lost_retain: false,
+            crossed_from_ms: None,
+            unfit: None,
+            is_set_aside: false,
         }
     }
 
@@ -96,20 +114,50 @@ impl Arrival {
         )
     }
 
+    /// Creates the arrival of a PUBLISH of which only the header is decoded.
+    pub(super) fn of_unfit(
+        flaw: Flaw,
+        topic: String,
+        qos: codec::QoS,
+        packet_id: Option<PacketId>,
+    ) -> Self {
+        let bytes = match &flaw {
+            Flaw::TooLarge { .. } => topic.len(),
+            Flaw::Malformed { body, .. } => body.len(),
+        };
+        let header = Publish {
+            topic,
+            payload: Bytes::new(),
+            qos: qos_up(qos),
+            retain: false,
+            packet_id: 0,
+            properties: MessageProperties::default(),
+        };
+        Self {
+            unfit: Some(Box::new(Unfit::Undecoded(flaw))),
+            ..Self::new(qos, packet_id, Content::Message(header), bytes)
+        }
+    }
+
     /// Renames the message to the local topic, and in MQTT 5 adds the link's mark.
     pub(super) fn localize(&mut self, link: &Running, filters: &[String]) {
         let (Content::Message(publish), spec) = (&mut self.content, &link.remote.spec) else {
             return;
         };
 
-        // The remote's session may have subscriptions that the link does not.
+        // The remote's session may have subscriptions that the link does not. And `#` below the
+        // remote's prefix also matches the prefix alone, which is no topic of `--in`.
         let is_wanted = filters
             .iter()
             .any(|filter| topic::matches(filter, &publish.topic));
         let local = rename(&publish.topic, &spec.remote_prefix, &spec.local_prefix);
-        if !is_wanted || !topic::is_safe_name(&local) || topic::is_reserved(&local) {
+        if !is_wanted || local.is_empty() {
             self.content = Content::Skipped(Skip::Invalid, std::mem::take(&mut publish.topic));
             return;
+        }
+
+        if self.unfit.is_none() && (!topic::is_safe_name(&local) || topic::is_reserved(&local)) {
+            self.unfit = Some(Box::new(Unfit::TopicName));
         }
 
         if version(spec).is_v5() {
@@ -129,9 +177,18 @@ impl Arrival {
 
         publish.topic = local;
     }
+
+    /// Counts a message that is done, as received or as skipped.
+    pub(super) fn count(&self, link: &Running) {
+        match &self.content {
+            Content::Message(_) if !self.is_set_aside => link.received(1),
+            Content::Skipped(why, topic) => link.skipped(*why, 1, &name_of(topic)),
+            Content::Message(_) | Content::Echo => {}
+        }
+    }
 }
 
-fn name_of(topic: &str) -> String {
+pub(super) fn name_of(topic: &str) -> String {
     format!("the inbound message to {topic}")
 }
 
@@ -142,79 +199,98 @@ pub(super) async fn store(
     mut arrivals: mpsc::Receiver<Arrival>,
     receipts: mpsc::Sender<Receipt>,
 ) -> Failure {
-    let env = &link.remote.env;
     let mut batch: Vec<Arrival> = Vec::new();
     while arrivals.recv_many(&mut batch, QUEUE_MAX).await > 0 {
-        let mut progress_at = env.now();
-        // This counts the messages at the front of `batch` that the rate limits have admitted.
-        let mut admitted = 0;
-        // This holds the lock on two-way topics until the admitted messages are stored.
-        let mut two_way = None;
         while !batch.is_empty() {
-            if admitted == 0 {
-                two_way = None;
-                link.pace.ready().await;
-                let sizes = batch.iter().map(|arrival| arrival.receipt.bytes);
-                admitted = sizes.take_while(|bytes| link.pace.admit(*bytes)).count();
-                progress_at = env.now();
-            }
+            link.pace.ready().await;
+            let sizes = batch.iter().map(|arrival| arrival.receipt.bytes);
+            let count = sizes.take_while(|bytes| link.pace.admit(*bytes)).count();
 
-            let part = &mut batch[..admitted];
-            if two_way.is_none() && part.iter().any(|arrival| arrival.contest.is_some()) {
-                two_way = Some(link.conflicts.lock().await);
-            }
-            let resolved = match &mut two_way {
-                Some(state) => Box::pin(conflicts::resolve(link, contests, state, part)).await,
-                None => Ok(false),
-            };
-
-            // The other addresses must get a deletion even if this node fails right after
-            // acknowledging the deletion.
-            if matches!(resolved, Ok(true))
-                && let Err(failure) = Box::pin(link.save()).await
-            {
+            let admitted = batch.drain(..count).collect();
+            if let Err(failure) = store_admitted(link, contests, admitted, &receipts).await {
                 return failure;
-            }
-
-            let guard = match link.admit_appends().await {
-                Ok(guard) => guard,
-                Err(failure) => return failure,
-            };
-            let (done, error) = match resolved {
-                Ok(_) => Box::pin(append(link, guard.as_ref(), part)).await,
-                Err(error) => (0, Some(error)),
-            };
-
-            admitted -= done;
-            for Arrival {
-                receipt, content, ..
-            } in batch.drain(..done)
-            {
-                match content {
-                    Content::Message(_) => link.received(1),
-                    Content::Skipped(why, topic) => link.skipped(why, 1, &name_of(&topic)),
-                    Content::Echo => {}
-                }
-                // The channel has room for each arrival, and a closed connection needs no receipt.
-                let _ = receipts.try_send(receipt);
-                progress_at = env.now();
-            }
-
-            match (error, batch.first_mut()) {
-                (Some(PublishError::Rejected(why)), Some(first)) => {
-                    if let Err(failure) = reject(link, first, why) {
-                        return failure;
-                    }
-                }
-                (Some(error), _) if env.now() > progress_at + RETRY_FOR => {
-                    return Failure::retry(format!("failed to store an inbound message: {error}"));
-                }
-                (Some(_), _) => env.sleep(RETRY_PAUSE).await,
-                (None, _) => {}
             }
         }
     }
     Failure::retry("the connection has ended")
+}
+
+/// Stores the messages that the rate limits have admitted, and issues their receipts.
+async fn store_admitted(
+    link: &Running,
+    contests: &Contests,
+    mut batch: Vec<Arrival>,
+    receipts: &mpsc::Sender<Receipt>,
+) -> Result<(), Failure> {
+    let env = &link.remote.env;
+    let mut set_aside = link.set_aside.inbound.writer().await?;
+    // This holds the lock on two-way topics until the messages are stored.
+    let mut two_way = None;
+    if batch.iter().any(|arrival| arrival.contest.is_some()) {
+        two_way = Some(link.conflicts.lock().await);
+    }
+
+    let mut progress_at = env.now();
+    while !batch.is_empty() {
+        let resolved = match &mut two_way {
+            Some(state) => Box::pin(conflicts::resolve(link, contests, state, &mut batch)).await,
+            None => Ok(false),
+        };
+        // The other addresses must get a deletion even if this node fails right after
+        // acknowledging the deletion.
+        if matches!(resolved, Ok(true)) {
+            Box::pin(link.save()).await?;
+        }
+
+        let (done, error) = match resolved {
+            Ok(_) => Box::pin(append_or_set_aside(link, &mut set_aside, &mut batch)).await?,
+            Err(error) => (0, Some(error)),
+        };
+        for arrival in batch.drain(..done) {
+            arrival.count(link);
+            // The channel has room for each arrival, and a closed connection needs no receipt.
+            let _ = receipts.try_send(arrival.receipt);
+            progress_at = env.now();
+        }
+
+        match (error, batch.first_mut()) {
+            (Some(PublishError::Rejected(why)), Some(first)) => unfit::reject(link, first, why)?,
+            (Some(error), _) if env.now() > progress_at + RETRY_FOR => {
+                let reason = format!("failed to store an inbound message: {error}");
+                return Err(Failure::retry(reason));
+            }
+            (Some(_), _) => env.sleep(RETRY_PAUSE).await,
+            (None, _) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Like [`append`], but sets aside the messages that are unfit or follow such a message. Stops
+/// before a message that cannot be set aside, and blocks the link if that message is the first.
+async fn append_or_set_aside(
+    link: &Running,
+    set_aside: &mut InboundWriter<'_>,
+    batch: &mut [Arrival],
+) -> Result<(usize, Option<PublishError>), Failure> {
+    let guard = link.admit_appends().await?;
+
+    let mut end = batch.len();
+    for (index, arrival) in batch.iter_mut().enumerate() {
+        match unfit::divert(link, set_aside, arrival) {
+            Ok(()) => {}
+            Err(reason) if index == 0 => unfit::block(link, arrival, &reason)?,
+            Err(_) => {
+                end = index;
+                break;
+            }
+        }
+    }
+
+    let (done, error) = append(link, guard.as_ref(), &batch[..end]).await;
+    let diverted = batch[..done].iter().filter(|arrival| arrival.is_set_aside);
+    set_aside.flush_first(diverted.count()).await?;
+    Ok((done, error))
 }
 
 /// Appends `batch` and waits for every append. Returns the number of leading messages that are
@@ -236,7 +312,9 @@ pub(super) async fn append(
     let mut failed = None;
     let mut publishes = Vec::new();
     for (index, arrival) in batch.iter().enumerate() {
-        if let Content::Message(publish) = &arrival.content {
+        if let Content::Message(publish) = &arrival.content
+            && !arrival.is_set_aside
+        {
             publishes.push((index, publish));
             publishes.extend(arrival.restore.as_deref().map(|restore| (index, restore)));
         }
@@ -266,26 +344,4 @@ pub(super) async fn append(
     }
 
     failed.map_or((batch.len(), None), |(index, error)| (index, Some(error)))
-}
-
-/// Marks a rejected message as skipped. Fails instead if an operator can fix the cause and the
-/// remote will resend the message.
-fn reject(link: &Running, arrival: &mut Arrival, rejection: Rejection) -> Result<(), Failure> {
-    let Content::Message(Publish { topic, qos, .. }) = &arrival.content else {
-        return Ok(());
-    };
-    let why = match rejection {
-        Rejection::TooLarge => Skip::TooLarge,
-        Rejection::TopicNameInvalid | Rejection::PayloadFormat => Skip::Invalid,
-        Rejection::NotAuthorized if *qos == QoS::AtMostOnce => Skip::NotAuthorized,
-        Rejection::Quota if *qos == QoS::AtMostOnce => Skip::Invalid,
-        _ if link.take_skip(&name_of(topic)) => Skip::Operator,
-        Rejection::NotAuthorized | Rejection::Quota => {
-            let user = &link.caller.principal;
-            let reason = format!("the local {user} cannot publish to {topic}: {rejection}");
-            return Err(Failure::blocked_at(name_of(topic), reason).naming(topic));
-        }
-    };
-    arrival.content = Content::Skipped(why, topic.clone());
-    Ok(())
 }

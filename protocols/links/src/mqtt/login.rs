@@ -4,6 +4,7 @@
 use std::{fmt::Display, time::Duration};
 
 use bytes::{Bytes, BytesMut};
+use mainstem_broker::STORED_PACKET_BYTES_MAX;
 use mainstem_mqtt::codec::{
     ConnAck, Connect, Disconnect, Peer, Properties, PropertyId, PropertyWriter, QoS, ReasonCode,
     RetainHandling, TopicName, Utf8Str, Version, Will,
@@ -20,7 +21,7 @@ use crate::{
     failure::Failure,
     remote::{Io, Remote},
     running::Running,
-    spec::is_two_way,
+    spec::{is_two_way, sets_aside},
 };
 
 pub(super) const KEEP_ALIVE_S: u16 = 30;
@@ -118,10 +119,16 @@ type Greeted = (Box<dyn Io>, Frames, Result<ConnAck, Failure>);
 
 impl<'a> Login<'a> {
     pub(super) fn of_link(link: &'a Running) -> Self {
+        // A message above the node's limit can be set aside only if it is read.
+        let publish_bytes_max = if sets_aside(&link.remote.spec) {
+            STORED_PACKET_BYTES_MAX
+        } else {
+            link.selection.node.config().mqtt.packet_bytes_max
+        };
         Self {
             remote: &link.remote,
             link: Some(link),
-            publish_bytes_max: link.selection.node.config().mqtt.packet_bytes_max,
+            publish_bytes_max,
         }
     }
 

@@ -9,6 +9,7 @@
 //!   two_way.rs        echoes and crossing messages        aliases.rs   topic aliases
 //!   conflicts.rs      whose retained message stays        overwritten.rs  values to store again
 //!   client.rs         an ordinary client, which is no link  lanes.rs  the rate that applies to a message
+//!   unfit.rs          inbound messages that this cluster rejects
 //! ```
 
 mod aliases;
@@ -26,6 +27,7 @@ mod overwritten;
 mod subscriptions;
 mod throttle;
 mod two_way;
+mod unfit;
 mod window;
 
 use std::time::Duration;
@@ -33,7 +35,9 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 pub use self::frames::fuzz;
-pub(crate) use self::{conflicts::Conflicts, login::probe, overwritten::SiteValues};
+pub(crate) use self::{
+    conflicts::Conflicts, login::probe, overwritten::SiteValues, unfit::store_again,
+};
 use self::{
     connection::Connection,
     login::{Login, Session},

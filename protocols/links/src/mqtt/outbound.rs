@@ -8,7 +8,7 @@ use mainstem_broker::Message;
 use mainstem_mqtt::codec::{Ack, AckKind, PacketId, QoS, ReasonCode};
 
 use super::{
-    encode::Encoder,
+    encode::{Encoder, Unsendable},
     flights::{EXACT_IDS, Flight, Flights},
     lanes::Lanes,
     login::{Terms, explain, lost, malformed},
@@ -68,15 +68,19 @@ pub(super) struct Outbound<'a> {
     unwritten_since: Duration,
     /// The attempts up to this number are not counted as overtaking again.
     counted_attempts: u64,
+    /// The failure at a message that cannot be encoded for the remote. Nothing more is published,
+    /// and the failure ends the connection once the earlier messages are answered.
+    blocked: Option<Failure>,
 }
 
-/// The reason to skip a message that the remote has rejected for good.
-fn is_final(reason: ReasonCode) -> Option<Skip> {
-    match reason {
-        ReasonCode::PACKET_TOO_LARGE => Some(Skip::TooLarge),
-        ReasonCode::TOPIC_NAME_INVALID | ReasonCode::PAYLOAD_FORMAT_INVALID => Some(Skip::Invalid),
-        _ => None,
-    }
+/// Whether a reason code says that the remote finds a message too large or invalid.
+fn is_final(reason: ReasonCode) -> bool {
+    matches!(
+        reason,
+        ReasonCode::PACKET_TOO_LARGE
+            | ReasonCode::TOPIC_NAME_INVALID
+            | ReasonCode::PAYLOAD_FORMAT_INVALID
+    )
 }
 
 fn is_throttling(reason: ReasonCode) -> bool {
@@ -123,6 +127,7 @@ impl<'a> Outbound<'a> {
             unwritten: Vec::new(),
             unwritten_since: Duration::ZERO,
             counted_attempts: 0,
+            blocked: None,
         }
     }
 
@@ -140,7 +145,7 @@ impl<'a> Outbound<'a> {
 
     /// The number of further messages that may be in flight.
     fn free_places(&self) -> usize {
-        if self.is_releasing() || self.flights.free_id().is_none() {
+        if self.is_releasing() || self.blocked.is_some() || self.flights.free_id().is_none() {
             return 0;
         }
         let window = if self.is_single() {
@@ -205,12 +210,16 @@ impl<'a> Outbound<'a> {
             let before = out.len();
             let alias = match self.encoder.encode(message, packet_id, &time, out) {
                 Ok(alias) => alias,
-                Err(why @ Skip::TooLarge) => {
+                Err(Unsendable::TooLarge) => {
                     let limit = self.terms.peer.packet_bytes_max;
-                    self.give_up(&record, why, &format!("takes at most {limit} bytes"));
+                    self.reject_unsent(&record, &format!("takes at most {limit} bytes"));
                     continue;
                 }
-                Err(why) => {
+                Err(Unsendable::Invalid) => {
+                    self.reject_unsent(&record, "would get an invalid topic name");
+                    continue;
+                }
+                Err(Unsendable::Skipped(why)) => {
                     self.skip(&record, why);
                     continue;
                 }
@@ -326,13 +335,21 @@ impl<'a> Outbound<'a> {
         }
     }
 
-    /// Sets aside or skips a message that the remote can never accept.
-    fn give_up(&mut self, record: &Outgoing, why: Skip, how: &str) {
+    /// Sets aside a message that cannot be encoded for the remote, or blocks the link at it.
+    fn reject_unsent(&mut self, record: &Outgoing, how: &str) {
         if sets_aside(&self.link.remote.spec) {
             self.set_aside(record, how);
         } else {
-            self.skip(record, why);
+            self.blocked = Some(rejected(record, how));
         }
+    }
+
+    /// Fails if the link is blocked at an unsent message, and no earlier message is in flight.
+    pub(super) fn check_blocked(&mut self) -> Result<(), Failure> {
+        if self.flights.len() > 0 || !self.unwritten.is_empty() {
+            return Ok(());
+        }
+        self.blocked.take().map_or(Ok(()), Err)
     }
 
     /// Slows down, and sends a message again that the remote has throttled or discarded.
@@ -386,9 +403,7 @@ impl<'a> Outbound<'a> {
         }
 
         let how = format!("rejected it: {}", explain(ack.reason, &ack.properties));
-        if let Some(why) = is_final(ack.reason) {
-            self.give_up(&record, why, &how);
-        } else if is_throttling(ack.reason) {
+        if is_throttling(ack.reason) {
             self.repeat(&record, flight.sample, &how);
         } else if sets_aside(&self.link.remote.spec) {
             self.set_aside(&record, &how);
@@ -487,8 +502,7 @@ impl<'a> Outbound<'a> {
         self.closes.suspect = (first.sequence, closes);
 
         if !self.is_single() {
-            let names_message =
-                |code| code == ReasonCode::NOT_AUTHORIZED || is_final(code).is_some();
+            let names_message = |code| code == ReasonCode::NOT_AUTHORIZED || is_final(code);
             if closes >= CLOSES_MAX || reason.is_some_and(names_message) {
                 self.closes.single_until = last + 1;
             }
@@ -496,12 +510,11 @@ impl<'a> Outbound<'a> {
         }
 
         let how = format!("does not take it: {}", failure.reason);
-        if let Some(why) = reason.and_then(is_final) {
-            self.give_up(&first, why, &how);
-        } else if !sets_aside(&self.link.remote.spec) {
+        if !sets_aside(&self.link.remote.spec) {
             return rejected(&first, &how);
-        } else if closes > 1 {
-            // A single close may have been a fault of the line.
+        }
+        // A single close without a reason may have been a fault of the line.
+        if closes > 1 || reason.is_some_and(is_final) {
             self.set_aside(&first, &how);
         }
         failure

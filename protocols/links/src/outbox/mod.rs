@@ -24,7 +24,7 @@ use self::{
 };
 pub(crate) use self::{
     queue::{FOLLOWS_REJECTED, Item, Progress, Retry},
-    record::{Body, Outgoing, Record, Source},
+    record::{Body, Outgoing, Record, Source, record_order_key},
 };
 use crate::{
     LinkSpec,
@@ -221,7 +221,7 @@ impl Outbox {
         self.emptied.notify_one();
     }
 
-    /// Skips a record that can never be copied.
+    /// Skips a record, and counts the record under `why`.
     pub(crate) fn skip(&self, sequence: u64, why: Skip) {
         self.change(|queue| queue.settle(sequence, Some(why)));
         self.emptied.notify_one();

@@ -46,6 +46,14 @@ pub(crate) struct Outgoing {
     pub(crate) set_aside_as: Option<u64>,
 }
 
+/// Returns the order key of a Kafka record, in either direction.
+pub(crate) fn record_order_key<'a>(topic: &'a str, key: Option<&[u8]>) -> Cow<'a, str> {
+    match key {
+        Some(key) => Cow::Owned(format!("{topic}/{}", String::from_utf8_lossy(key))),
+        None => Cow::Borrowed(topic),
+    }
+}
+
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let index = self.partition.index.0;
@@ -87,11 +95,7 @@ impl Outgoing {
     pub(crate) fn order_key(&self) -> Cow<'_, str> {
         match &self.body {
             Body::Message(message) => Cow::Borrowed(&message.topic),
-            Body::Record(Record { key: None, .. }) => Cow::Borrowed(&self.source.topic),
-            Body::Record(Record { key: Some(key), .. }) => {
-                let key = String::from_utf8_lossy(key);
-                Cow::Owned(format!("{}/{key}", self.source.topic))
-            }
+            Body::Record(record) => record_order_key(&self.source.topic, record.key.as_deref()),
         }
     }
 

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mainstem_record::Offset;
 
-use crate::api::SetAsideTopic;
+use crate::{api::SetAsideTopic, outbox::FOLLOWS_REJECTED};
 
 /// The bytes that a message counts against the link's bound besides the value. The overhead also
 /// bounds the index.
 pub(super) const OVERHEAD_BYTES: usize = 128;
 /// The most topics in a link's status.
-const TOPICS_SHOWN_MAX: usize = 100;
+pub(super) const TOPICS_SHOWN_MAX: usize = 100;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Stored {
@@ -24,7 +24,7 @@ pub(super) struct Stored {
 /// The messages of one order key, by rising number. A group is never empty.
 struct Group {
     messages: VecDeque<Stored>,
-    /// The reason of the remote's last rejection.
+    /// The reason of the last rejection.
     reason: String,
 }
 
@@ -52,6 +52,32 @@ impl Index {
         self.last_number = stored.number;
     }
 
+    /// Adds a message that an earlier run of the link has set aside.
+    pub(super) fn load(&mut self, key: &str, reason: &str, stored: Stored) {
+        // The rejected message has passed or was skipped, so a retry had begun.
+        if reason == FOLLOWS_REJECTED && !self.groups.contains_key(key) {
+            self.retried.insert(key.to_owned());
+        }
+        self.add(key, reason, stored);
+    }
+
+    /// Begins the retry of one order key, or of all keys. Returns the number of messages.
+    pub(super) fn retry(&mut self, key: Option<&str>) -> usize {
+        let mut count = 0;
+        for (held, group) in &self.groups {
+            if key.is_none_or(|key| key == held) {
+                count += group.messages.len();
+                self.retried.insert(held.clone());
+            }
+        }
+        count
+    }
+
+    /// Ends the retries of the order keys that have no message left.
+    pub(super) fn end_drained_retries(&mut self) {
+        self.retried.retain(|key| self.groups.contains_key(key));
+    }
+
     pub(super) fn remove(&mut self, key: &str, number: u64) {
         let Some(group) = self.groups.get_mut(key) else {
             return;
@@ -68,7 +94,7 @@ impl Index {
         }
     }
 
-    /// Ends the retry of an order key, because the remote has rejected a retried message again.
+    /// Ends the retry of an order key, because a retried message is rejected again.
     pub(super) fn reject(&mut self, key: &str, reason: &str) {
         if let Some(group) = self.groups.get_mut(key) {
             reason.clone_into(&mut group.reason);

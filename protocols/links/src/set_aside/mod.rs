@@ -13,7 +13,11 @@
 //! A retry puts one read at a time back into the outbox, and deletes the messages that the remote
 //! has acknowledged. New messages of the topic are set aside meanwhile. The topic goes live when
 //! the last deletion is durable, so no later owner can resend an older message.
+//!
+//! [`inbound`] does the same for the messages that this cluster has rejected.
 
+mod inbound;
+mod inbound_records;
 mod index;
 mod records;
 mod store;
@@ -28,16 +32,21 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    index::{Index, OVERHEAD_BYTES, Stored},
+    inbound::InboundSetAside,
+    index::{Index, OVERHEAD_BYTES, Stored, TOPICS_SHOWN_MAX},
     records::Key,
     store::Store,
+};
+pub(crate) use self::{
+    inbound::{InboundWriter, NotSetAside, StoredAgain},
+    inbound_records::{Inbound, InboundBody, InboundMessage, InboundRecord},
 };
 use crate::{
     api::SetAsideTopic,
     failure::Failure,
     metrics::{Counters, Skip},
     mqtt::SiteValues,
-    outbox::{Body, FOLLOWS_REJECTED, Outbox, Outgoing, Retry},
+    outbox::{Body, Outbox, Outgoing, Retry},
     ownership::Ownership,
     running::Running,
     spec,
@@ -51,6 +60,7 @@ const FAILURES_SHOWN_FROM: u32 = 10;
 const VALUE_BYTES_MAX: usize = mainstem_config::BATCH_BYTES_MAX - 4096;
 
 pub(crate) struct SetAside {
+    pub(crate) inbound: InboundSetAside,
     node: LinkNode,
     store: Store,
     link: Arc<Link>,
@@ -100,6 +110,13 @@ impl SetAside {
         counters: Counters,
     ) -> Self {
         Self {
+            inbound: InboundSetAside::new(
+                node,
+                name,
+                link.clone(),
+                ownership.clone(),
+                counters.clone(),
+            ),
             node: node.clone(),
             store: Store::new(node, name),
             link,
@@ -122,10 +139,26 @@ impl SetAside {
         self.obstacle.lock().clone()
     }
 
-    /// Returns the number of set-aside messages, and the first topics.
+    /// Returns the number of set-aside messages of both directions, and the first topics.
     pub(crate) fn summary(&self) -> (u64, Vec<SetAsideTopic>) {
+        let (inbound_count, inbound_topics) = self.inbound.summary();
         let index = self.index.lock();
-        (index.count, index.topics())
+        let mut topics = index.topics();
+        for inbound in inbound_topics {
+            match topics.iter_mut().find(|known| known.topic == inbound.topic) {
+                Some(two_way) => two_way.messages += inbound.messages,
+                None => topics.push(inbound),
+            }
+        }
+
+        topics.truncate(TOPICS_SHOWN_MAX);
+        (index.count + inbound_count, topics)
+    }
+
+    /// The bytes of both directions, which `mainstem.link.set.aside.max.bytes` limits.
+    fn bytes(&self) -> usize {
+        let inbound_bytes = self.inbound.bytes();
+        self.index.lock().bytes + inbound_bytes
     }
 
     fn key(&self, number: u64) -> Key {
@@ -161,6 +194,9 @@ impl SetAside {
     }
 
     async fn load(&self) -> Result<(), Failure> {
+        // The first writer loads the index of the inbound messages.
+        drop(self.inbound.writer().await?);
+
         let may_have_any = spec::sets_aside(&self.link.spec) || self.link.revision > 0;
         if !may_have_any || !self.store.exists() {
             return Ok(());
@@ -185,13 +221,8 @@ impl SetAside {
         for (key, message) in found.await? {
             match message {
                 _ if key.link_id != self.link.id => obsolete.push(key),
-                Some((order_key, reason, stored)) => {
-                    // The rejected message has passed or was skipped, so a retry had begun.
-                    if reason == FOLLOWS_REJECTED && index.last_number_of(&order_key).is_none() {
-                        index.retried.insert(order_key.clone());
-                    }
-                    index.add(&order_key, &reason, stored);
-                }
+                _ if key.is_inbound() => {}
+                Some((order_key, reason, stored)) => index.load(&order_key, &reason, stored),
                 None => {
                     self.counters.skip(Skip::Corrupt, 1, &"a set-aside message");
                     obsolete.push(key);
@@ -260,10 +291,8 @@ impl SetAside {
 
     /// Stores the first parked records, as far as the bound allows.
     async fn store_parked(&self) -> Result<Option<Failure>, Failure> {
-        let (mut bytes, last_number) = {
-            let index = self.index.lock();
-            (index.bytes, index.last_number)
-        };
+        let mut bytes = self.bytes();
+        let last_number = self.index.lock().last_number;
 
         let mut batch = Vec::new();
         let mut obstacle = None;
@@ -372,21 +401,21 @@ impl SetAside {
     pub(crate) async fn retry(&self, key: Option<&str>) -> usize {
         self.loaded().await;
         let _retries = self.retries.lock().await;
-        let mut index = self.index.lock();
-        let keys = index
-            .keys()
-            .filter(|held| key.is_none_or(|key| key == held));
-        let keys: Vec<String> = keys.collect();
-        let count = keys.iter().map(|key| index.messages(key).len()).sum();
-        index.retried.extend(keys);
+        let count = self.index.lock().retry(key);
         self.outbox.set_aside_work.notify_one();
-        count
+        count + self.inbound.retry(key)
     }
 
     /// Deletes the first `count` messages of an order key, and retries the others. Returns the
-    /// number of deleted messages.
+    /// number of deleted messages. On a two-way topic, the outbound messages come first.
     pub(crate) async fn discard(&self, key: &str, count: usize) -> Result<usize, Failure> {
         self.loaded().await;
+        let outbound = self.discard_outbound(key, count).await?;
+        let inbound = Box::pin(self.inbound.discard(key, count - outbound)).await?;
+        Ok(outbound + inbound)
+    }
+
+    async fn discard_outbound(&self, key: &str, count: usize) -> Result<usize, Failure> {
         let retries = &mut *self.retries.lock().await;
         self.outbox.withdraw(key);
         self.delete_ended(retries).await?;

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Each link numbers messages in order, from 1. The tombstone with the number 0 marks the start of
-//! a run.
+//! a run. Inbound messages are numbered from 2^63, and have [other values](super::inbound_records).
 
 use std::sync::Arc;
 
@@ -20,6 +20,7 @@ use mainstem_record::EncodedRecord;
 use crate::outbox::{Body, Outgoing, Record, Source};
 
 const FORMAT: u8 = 1;
+pub(super) const FIRST_INBOUND_NUMBER: u64 = 1 << 63;
 
 /// The identity of a message among all links that have had the same name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,6 +30,10 @@ pub(super) struct Key {
 }
 
 impl Key {
+    pub(super) fn is_inbound(self) -> bool {
+        self.number >= FIRST_INBOUND_NUMBER
+    }
+
     pub(super) fn encode(self, link: &str) -> Bytes {
         let mut writer = Writer::new(FORMAT);
         writer.text(link).u64(self.link_id).u64(self.number);

@@ -1,9 +1,12 @@
 //! Stores the fetched records of one remote partition in the local topic. The link's position passes
-//! a record only when the record is durable here.
+//! a record only when the record is durable here, in the topic or set aside.
 
 use kafka_protocol::messages::fetch_response::PartitionData;
 use mainstem_env::charge_work;
-use mainstem_record::{BatchError, BatchHeader, RecordView, TimestampMs, records};
+use mainstem_record::{
+    BatchBuilder, BatchError, BatchHeader, BatchOptions, EncodedRecord, RecordView, TimestampMs,
+    records,
+};
 
 use crate::{
     failure::Failure,
@@ -16,7 +19,9 @@ use crate::{
     loops::Passed,
     memory::LinkMemory,
     metrics::Skip,
+    outbox::{FOLLOWS_REJECTED, record_order_key},
     running::{RemotePosition, Running},
+    set_aside::{Inbound, InboundBody, InboundRecord, InboundWriter},
     violation::Violation,
 };
 
@@ -26,10 +31,11 @@ pub(super) struct Copier<'a> {
     topic: &'a str,
     partition: i32,
     local: LocalTopic<'a>,
+    set_aside: InboundWriter<'a>,
     /// The topic goes both ways, so the link's own records come back.
     has_echoes: bool,
     has_ids: bool,
-    /// The position after the records that were pushed to `local`.
+    /// The position after the records that were pushed to `local` or `set_aside`.
     position: RemotePosition,
 }
 
@@ -49,6 +55,7 @@ impl<'a> Copier<'a> {
             topic,
             partition,
             local: LocalTopic::open(link, &local_name(link, topic)).await?,
+            set_aside: link.set_aside.inbound.writer().await?,
             has_echoes: spec.out.iter().any(|name| Some(&**name) == unprefixed),
             has_ids,
             position,
@@ -127,30 +134,68 @@ impl<'a> Copier<'a> {
 
     async fn copy_record(&mut self, record: &RecordView<'_>) -> Result<(), Failure> {
         let mark = self.local.mark(record);
-        let encoded = match mark.in_headers(record.headers.iter()) {
+        match mark.in_headers(record.headers.iter()) {
             Passed::OtherWay if self.has_echoes => return Ok(()),
-            Passed::SameWay => Err(Unfit::Never(Skip::Loop)),
-            Passed::Never | Passed::OtherWay => self.local.encode(record, &mark).await,
-        };
-        match encoded {
-            Ok(encoded) => {
-                while !self.link.pace.admit(encoded.size_bytes()) {
-                    self.flush().await?;
-                    self.link.pace.ready().await;
-                }
-                if self.local.is_full(&encoded) {
-                    self.flush().await?;
-                }
-                self.local.push(self.partition, record, encoded);
+            Passed::SameWay => {
+                self.link
+                    .skipped(Skip::Loop, 1, &self.record_name(record.offset.0));
+                return Ok(());
             }
-            Err(Unfit::Never(why)) => {
-                let name = self.record_name(record.offset.0);
-                self.link.skipped(why, 1, &name);
-            }
-            Err(Unfit::Invalid(why)) => self.block(record.offset.0, 1, why).await?,
-            Err(Unfit::Interrupted) => return Err(Failure::retry("the node is stopping")),
+            Passed::Never | Passed::OtherWay => {}
         }
+
+        let encoded = match self.local.encode(record, &mark).await {
+            Ok(encoded) => encoded,
+            Err(Unfit::Invalid(why)) => return Box::pin(self.reject(record, &why)).await,
+            Err(Unfit::Interrupted) => return Err(Failure::retry("the node is stopping")),
+        };
+        if self.follows_rejected(record) {
+            return Box::pin(self.reject(record, FOLLOWS_REJECTED)).await;
+        }
+
+        while !self.link.pace.admit(encoded.size_bytes()) {
+            self.flush().await?;
+            self.link.pace.ready().await;
+        }
+        if self.local.is_full(&encoded) {
+            self.flush().await?;
+        }
+        self.local.push(self.partition, record, encoded);
         Ok(())
+    }
+
+    /// Whether an earlier record of the same key is set aside. A record without a key replaces no
+    /// earlier record, and so does not wait.
+    fn follows_rejected(&self, record: &RecordView<'_>) -> bool {
+        record.key.is_some()
+            && self.set_aside.holds_any()
+            && self
+                .set_aside
+                .holds(&record_order_key(self.local.name(), record.key))
+    }
+
+    /// Sets a record aside, or else blocks the link at the record.
+    async fn reject(&mut self, record: &RecordView<'_>, why: &str) -> Result<(), Failure> {
+        if self.set_aside.is_full() {
+            self.flush().await?;
+        }
+
+        let mut batch = BatchBuilder::with_capacity(BatchOptions::default(), 0);
+        let encoded = EncodedRecord::new(record.key, record.value, record.headers.iter());
+        batch.push(0, record.timestamp, &encoded);
+        let inbound = Inbound {
+            order_key: record_order_key(self.local.name(), record.key).into_owned(),
+            body: InboundBody::Record(InboundRecord {
+                local_topic: self.local.name().to_owned(),
+                remote_partition: self.partition,
+                batch: batch.finish().map_err(Failure::blocked)?.into(),
+            }),
+        };
+
+        match self.set_aside.push(self.link, inbound, why) {
+            Ok(()) => Ok(()),
+            Err(obstacle) => self.block(record.offset.0, 1, obstacle.explain(why)).await,
+        }
     }
 
     async fn pass_batch(
@@ -194,7 +239,11 @@ impl<'a> Copier<'a> {
     }
 
     async fn flush(&mut self) -> Result<(), Failure> {
+        // The topic comes first. After a failure, the records ahead of a set-aside record of their
+        // key would otherwise be set aside behind it.
         self.local.flush().await?;
+        self.set_aside.flush().await?;
+
         let position = self.checked_position()?;
         if let Some(before) = self.link.remote_position(self.topic, self.partition) {
             self.link

@@ -1,0 +1,238 @@
+//! Handles the inbound messages that are too large or invalid for this cluster.
+//!
+//! Such a message is set aside, or else blocks the link: the link closes the connection without an
+//! acknowledgement, so the remote's session keeps the message. Only a QoS 0 message is skipped
+//! instead, because the remote would not resend it.
+
+use mainstem_broker::{Publish, PublishError, QoS, Rejection};
+use mainstem_mqtt::codec;
+
+use super::{
+    conflicts,
+    frames::Flaw,
+    inbound::{self, Arrival, Content, name_of},
+    two_way::Contests,
+};
+use crate::{
+    failure::Failure,
+    metrics::Skip,
+    outbox::FOLLOWS_REJECTED,
+    running::Running,
+    set_aside::{Inbound, InboundBody, InboundMessage, InboundWriter, NotSetAside, StoredAgain},
+    spec::sets_aside,
+};
+
+/// The reason for which this cluster does not take a message.
+pub(super) enum Unfit {
+    Undecoded(Flaw),
+    /// The decoded message has this many bytes, and exceeds `mqtt.max.packet.size`.
+    Packet(usize),
+    /// The local topic is invalid or reserved.
+    TopicName,
+    Rejected(Rejection),
+}
+
+impl Unfit {
+    fn of_size(link: &Running, packet_bytes: usize) -> Option<Self> {
+        let limit = link.selection.node.config().mqtt.packet_bytes_max;
+        (packet_bytes > limit).then_some(Self::Packet(packet_bytes))
+    }
+
+    fn reason(&self) -> String {
+        let cause = match self {
+            Self::Undecoded(Flaw::TooLarge { packet_bytes }) | Self::Packet(packet_bytes) => {
+                format!("its {packet_bytes} bytes exceed mqtt.max.packet.size")
+            }
+            Self::Undecoded(Flaw::Malformed { error, .. }) => error.to_string(),
+            Self::TopicName => "the topic name is invalid or reserved".to_owned(),
+            Self::Rejected(rejection) => rejection.to_string(),
+        };
+        format!("this cluster rejected it: {cause}")
+    }
+
+    fn is_invalid(&self) -> bool {
+        !matches!(
+            self,
+            Self::Undecoded(Flaw::TooLarge { .. })
+                | Self::Packet(_)
+                | Self::Rejected(Rejection::TooLarge)
+        )
+    }
+}
+
+/// Records that the broker has rejected a message. A denial by the ACLs blocks the link under
+/// either `--on-reject`.
+pub(super) fn reject(
+    link: &Running,
+    arrival: &mut Arrival,
+    rejection: Rejection,
+) -> Result<(), Failure> {
+    let Content::Message(Publish { topic, qos, .. }) = &arrival.content else {
+        return Ok(());
+    };
+    if rejection != Rejection::NotAuthorized {
+        arrival.unfit = Some(Box::new(Unfit::Rejected(rejection)));
+        return Ok(());
+    }
+
+    let why = if *qos == QoS::AtMostOnce {
+        Skip::NotAuthorized
+    } else if link.take_skip(&name_of(topic)) {
+        Skip::Operator
+    } else {
+        let user = &link.caller.principal;
+        let reason = format!("the local {user} cannot publish to {topic}: {rejection}");
+        return Err(Failure::blocked_at(name_of(topic), reason).naming(topic));
+    };
+    arrival.content = Content::Skipped(why, topic.clone());
+    Ok(())
+}
+
+/// Hands a message to `set_aside` if the message is unfit, or follows a set-aside message of its
+/// topic. The error is the reason for which the message can be neither stored nor set aside.
+pub(super) fn divert(
+    link: &Running,
+    set_aside: &mut InboundWriter<'_>,
+    arrival: &mut Arrival,
+) -> Result<(), String> {
+    arrival.is_set_aside = false;
+    let Content::Message(publish) = &arrival.content else {
+        return Ok(());
+    };
+    if arrival.unfit.is_none() {
+        arrival.unfit = Unfit::of_size(link, arrival.receipt.bytes).map(Box::new);
+    }
+
+    let reason = match &arrival.unfit {
+        Some(unfit) => unfit.reason(),
+        None if set_aside.holds(&publish.topic) => FOLLOWS_REJECTED.to_owned(),
+        None => return Ok(()),
+    };
+    let body = match arrival.unfit.as_deref() {
+        Some(Unfit::Undecoded(Flaw::TooLarge { .. })) if sets_aside(&link.remote.spec) => {
+            return Err(NotSetAside::TooLarge.explain(&reason));
+        }
+        Some(Unfit::Undecoded(Flaw::TooLarge { .. })) => return Err(reason),
+        Some(Unfit::Undecoded(Flaw::Malformed { body, .. })) => {
+            InboundBody::Malformed(body.clone())
+        }
+        _ => InboundBody::Message(InboundMessage {
+            publish: Publish {
+                retain: publish.retain || arrival.has_lost_retain,
+                ..publish.clone()
+            },
+            packet_bytes: arrival.receipt.bytes,
+            arrived_ms: link.remote.env.wall_ms(),
+            is_outdated: arrival.has_lost_retain || arrival.restore.is_some(),
+        }),
+    };
+
+    let order_key = publish.topic.clone();
+    set_aside
+        .push(link, Inbound { order_key, body }, &reason)
+        .map_err(|obstacle| obstacle.explain(&reason))?;
+    arrival.is_set_aside = true;
+    Ok(())
+}
+
+/// Blocks the link at a message. Marks the message as skipped instead if it has QoS 0, or if an
+/// operator has skipped it.
+pub(super) fn block(link: &Running, arrival: &mut Arrival, reason: &str) -> Result<(), Failure> {
+    let Content::Message(Publish { topic, qos, .. }) = &arrival.content else {
+        return Ok(());
+    };
+
+    let name = name_of(topic);
+    let why = match (qos, &arrival.unfit) {
+        (QoS::AtMostOnce, Some(unfit)) if unfit.is_invalid() => Skip::Invalid,
+        (QoS::AtMostOnce, _) => Skip::TooLarge,
+        _ if link.take_skip(&name) => Skip::Operator,
+        _ => {
+            let reason = format!("{name} is blocked; {reason}");
+            return Err(Failure::blocked_at(name, reason).naming(topic));
+        }
+    };
+    arrival.content = Content::Skipped(why, topic.clone());
+    Ok(())
+}
+
+/// Stores set-aside messages in order, until this cluster rejects one.
+pub(crate) async fn store_again(
+    link: &Running,
+    bodies: &[&InboundBody],
+) -> Result<StoredAgain, Failure> {
+    let failed = |error: PublishError| Failure::retry(error);
+    let contests = Contests::default();
+    let mut arrivals = Vec::new();
+    let mut rejection = None;
+    for body in bodies {
+        match arrive_again(link, &contests, body) {
+            Ok(arrival) => arrivals.push(arrival),
+            Err(reason) => {
+                rejection = Some(reason);
+                break;
+            }
+        }
+    }
+
+    let mut two_way = link.conflicts.lock().await;
+    let resolved = conflicts::resolve(link, &contests, &mut two_way, &mut arrivals).await;
+    if resolved.map_err(failed)? {
+        Box::pin(link.save()).await?;
+    }
+
+    let guard = link.admit_appends().await?;
+    let (count, error) = inbound::append(link, guard.as_ref(), &arrivals).await;
+    for arrival in &arrivals[..count] {
+        arrival.count(link);
+    }
+
+    let rejection = match error {
+        None => rejection,
+        Some(PublishError::Rejected(why)) => Some(Unfit::Rejected(why).reason()),
+        Some(error) if count == 0 => return Err(failed(error)),
+        Some(_) => None,
+    };
+    Ok(StoredAgain { count, rejection })
+}
+
+/// Turns a set-aside message into an arrival. The error is the reason for which the message is
+/// still unfit.
+fn arrive_again(
+    link: &Running,
+    contests: &Contests,
+    body: &InboundBody,
+) -> Result<Arrival, String> {
+    let InboundBody::Message(message) = body else {
+        return Err("it is not a valid MQTT message".to_owned());
+    };
+    let arrival_of = |content| Arrival::new(codec::QoS::AtLeastOnce, None, content, 0);
+
+    let mut publish = message.publish.clone();
+    if let Some(expiry_s) = &mut publish.properties.expiry_s {
+        let waited_ms = link.remote.env.wall_ms().saturating_sub(message.arrived_ms);
+        let waited_s = u32::try_from(waited_ms.max(0) / 1000).unwrap_or(u32::MAX);
+        *expiry_s = expiry_s.saturating_sub(waited_s);
+        if *expiry_s == 0 {
+            return Ok(arrival_of(Content::Skipped(Skip::Expired, publish.topic)));
+        }
+    }
+    if let Some(unfit) = Unfit::of_size(link, message.packet_bytes) {
+        return Err(unfit.reason());
+    }
+
+    let selection = &link.selection;
+    let is_contested = selection.sends(&publish.topic)
+        && (publish.retain || selection.is_last_value(&publish.topic));
+    let contest = is_contested.then(|| contests.begin(&publish.topic));
+    let crossed_from_ms = if message.is_outdated {
+        i64::MIN
+    } else {
+        message.arrived_ms
+    };
+    Ok(Arrival {
+        contest,
+        crossed_from_ms: Some(crossed_from_ms),
+        ..arrival_of(Content::Message(publish))
+    })
+}

@@ -1,0 +1,471 @@
+//! The inbound messages that this cluster has rejected, with `--on-reject set-aside`.
+//!
+//! A message that is too large or invalid here must not hold up the other topics, and the remote
+//! forgets it once the link has moved on. So the transport writes it to `__link_set_aside` first,
+//! and likewise the later messages of its order key. `link retry` offers them to the local topics
+//! again.
+//!
+//! The transport and a retry exclude each other. A retry therefore empties an order key before the
+//! next live message of that key is looked at, and no live message overtakes a set-aside one.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+use mainstem_broker::{FeatureLevel, LinkNode};
+use mainstem_metadata::links::Link;
+use mainstem_record::Offset;
+use parking_lot::Mutex;
+use tokio::sync::{MutexGuard, Notify};
+
+use super::{
+    RETRY_PAUSE, VALUE_BYTES_MAX,
+    inbound_records::{self, Inbound},
+    index::{Index, OVERHEAD_BYTES, Stored},
+    records::{FIRST_INBOUND_NUMBER, Key},
+    store::Store,
+};
+use crate::{
+    api::SetAsideTopic,
+    failure::Failure,
+    kafka,
+    metrics::{Counters, Skip},
+    mqtt,
+    outbox::FOLLOWS_REJECTED,
+    ownership::Ownership,
+    running::Running,
+    spec::{self, Kind},
+};
+
+/// The bytes of one append. A single message may exceed the bound.
+const APPEND_BYTES_MAX: usize = 1 << 20;
+
+pub(crate) struct InboundSetAside {
+    node: LinkNode,
+    store: Store,
+    link: Arc<Link>,
+    ownership: Arc<Ownership>,
+    counters: Counters,
+    index: Mutex<Index>,
+    /// Whether `index` equals the store, which is unknown after a write that has failed or was
+    /// cancelled. Held by whoever stores inbound messages or changes the store.
+    is_index_current: tokio::sync::Mutex<bool>,
+    /// Wakes the task that runs retries.
+    retry_work: Notify,
+}
+
+/// The exclusive right to store inbound messages, and to set them aside.
+pub(crate) struct InboundWriter<'a> {
+    set_aside: &'a InboundSetAside,
+    is_index_current: MutexGuard<'a, bool>,
+    /// The messages that the next [`InboundWriter::flush`] writes.
+    pending: Vec<PendingMessage>,
+    pending_keys: BTreeSet<String>,
+    /// The size of the pending messages, including [`OVERHEAD_BYTES`].
+    pending_bytes: usize,
+}
+
+struct PendingMessage {
+    order_key: String,
+    reason: String,
+    value: Bytes,
+}
+
+/// The reason for which a rejected message blocks the link instead of being set aside.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum NotSetAside {
+    /// The link has `--on-reject block`.
+    Blocks,
+    FeatureLevel,
+    TooLarge,
+    NoRoom,
+}
+
+/// The outcome of offering set-aside messages to the local topics again.
+pub(crate) struct StoredAgain {
+    /// The number of leading messages that are durable or have expired.
+    pub(crate) count: usize,
+    /// The reason for which the next message is rejected, if it is.
+    pub(crate) rejection: Option<String>,
+}
+
+impl NotSetAside {
+    /// Completes the reason of a rejection for the operator.
+    pub(crate) fn explain(self, reason: &str) -> String {
+        let obstacle = match self {
+            Self::Blocks => return reason.to_owned(),
+            Self::FeatureLevel => "inbound messages are set aside only from feature level 8",
+            Self::TooLarge => "it is too large to be set aside",
+            Self::NoRoom => {
+                "it cannot be set aside within mainstem.link.set.aside.max.bytes; make room with \
+                 `link retry` or `link skip --topic`"
+            }
+        };
+        format!("{reason}; {obstacle}")
+    }
+}
+
+// === impl InboundSetAside ===
+
+impl InboundSetAside {
+    pub(super) fn new(
+        node: &LinkNode,
+        name: &str,
+        link: Arc<Link>,
+        ownership: Arc<Ownership>,
+        counters: Counters,
+    ) -> Self {
+        Self {
+            node: node.clone(),
+            store: Store::new(node, name),
+            link,
+            ownership,
+            counters,
+            index: Mutex::default(),
+            is_index_current: tokio::sync::Mutex::new(false),
+            retry_work: Notify::new(),
+        }
+    }
+
+    /// Returns the number of set-aside messages, and the first topics.
+    pub(super) fn summary(&self) -> (u64, Vec<SetAsideTopic>) {
+        let index = self.index.lock();
+        (index.count, index.topics())
+    }
+
+    /// The bytes that count against the link's bound.
+    pub(super) fn bytes(&self) -> usize {
+        self.index.lock().bytes
+    }
+
+    fn key(&self, number: u64) -> Key {
+        let link_id = self.link.id;
+        Key { link_id, number }
+    }
+
+    fn has_feature_level(&self) -> bool {
+        self.node.image().feature_level >= FeatureLevel::V8
+    }
+
+    /// Waits for the other writer, and loads the index if necessary.
+    pub(crate) async fn writer(&self) -> Result<InboundWriter<'_>, Failure> {
+        let mut is_index_current = self.is_index_current.lock().await;
+        if !*is_index_current {
+            Box::pin(self.load()).await?;
+            *is_index_current = true;
+        }
+
+        Ok(InboundWriter {
+            set_aside: self,
+            is_index_current,
+            pending: Vec::new(),
+            pending_keys: BTreeSet::new(),
+            pending_bytes: 0,
+        })
+    }
+
+    async fn load(&self) -> Result<(), Failure> {
+        let spec = &self.link.spec;
+        let may_have_any =
+            (spec::sets_aside(spec) && !spec.inbound.is_empty()) || self.link.revision > 0;
+        if !may_have_any || !self.has_feature_level() || !self.store.exists() {
+            return Ok(());
+        }
+
+        // The appends that are still in flight are stored before this tombstone, or never.
+        let guard = self.ownership.guard()?;
+        self.store.delete(guard.as_ref(), &[self.key(0)]).await?;
+
+        let found = self.store.read_all(|key, offset, value| {
+            let (message, reason) = inbound_records::decode(value)?;
+            let stored = Stored {
+                number: key.number,
+                offset,
+                bytes: value.len() + OVERHEAD_BYTES,
+            };
+            Some((message.order_key, reason.to_owned(), stored))
+        });
+        let mut index = Index::default();
+        let mut corrupt = Vec::new();
+        for (key, message) in found.await? {
+            if key.link_id != self.link.id || !key.is_inbound() {
+                continue;
+            }
+            match message {
+                Some((order_key, reason, stored)) => index.load(&order_key, &reason, stored),
+                None => {
+                    self.counters.skip(Skip::Corrupt, 1, &"a set-aside message");
+                    corrupt.push(key);
+                }
+            }
+        }
+        self.store.delete(guard.as_ref(), &corrupt).await?;
+
+        let mut current = self.index.lock();
+        index.retried.append(&mut current.retried);
+        index.end_drained_retries();
+        *current = index;
+        self.retry_work.notify_one();
+        Ok(())
+    }
+
+    /// Runs retries forever.
+    pub(crate) async fn run(&self, link: &Running) {
+        loop {
+            self.retry_work.notified().await;
+            while let Err(Failure { reason, .. }) = Box::pin(self.run_retries(link)).await {
+                tracing::debug!(link = %link.name, reason, "failed to store set-aside messages; retrying");
+                self.node.env().sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    async fn run_retries(&self, link: &Running) -> Result<(), Failure> {
+        let mut writer = self.writer().await?;
+        loop {
+            let Some((order_key, first)) = self.index.lock().first_retried() else {
+                return Ok(());
+            };
+
+            let page = self.read_retried(first.offset).await?;
+            if page
+                .first()
+                .is_none_or(|(number, _)| *number != first.number)
+            {
+                self.counters.skip(Skip::Corrupt, 1, &"a set-aside message");
+                writer.delete(&[(order_key, first.number)]).await?;
+                continue;
+            }
+            writer.store_again(link, page).await?;
+        }
+    }
+
+    /// Returns the retried messages of one read, each with its number.
+    async fn read_retried(&self, from: Offset) -> Result<Vec<(u64, Inbound)>, Failure> {
+        let mut page = Vec::new();
+        let mut visit = |key: Key, offset: Offset, value: Option<&[u8]>| {
+            if key.link_id == self.link.id
+                && let Some((message, _)) = value.and_then(inbound_records::decode)
+                && self
+                    .index
+                    .lock()
+                    .is_retried(&message.order_key, key.number, offset)
+            {
+                page.push((key.number, message));
+            }
+        };
+
+        if self.store.read(from, &mut visit).await? == Some(from) {
+            return Err(Failure::retry("the set-aside messages cannot be read yet"));
+        }
+        Ok(page)
+    }
+
+    /// Starts storing the messages of one order key, or of all keys. Returns the number of messages.
+    pub(super) fn retry(&self, order_key: Option<&str>) -> usize {
+        let count = self.index.lock().retry(order_key);
+        self.retry_work.notify_one();
+        count
+    }
+
+    /// Deletes the first `count` messages of an order key, and retries the others. Returns the
+    /// number of deleted messages.
+    pub(super) async fn discard(&self, order_key: &str, count: usize) -> Result<usize, Failure> {
+        if count == 0 || self.index.lock().last_number_of(order_key).is_none() {
+            return Ok(0);
+        }
+
+        let mut writer = self.writer().await?;
+        let messages: Vec<_> = self
+            .index
+            .lock()
+            .messages(order_key)
+            .take(count)
+            .map(|message| (order_key.to_owned(), message.number))
+            .collect();
+        writer.delete(&messages).await?;
+
+        if !messages.is_empty() {
+            let name = format!("the set-aside inbound messages of {order_key}");
+            self.counters
+                .skip(Skip::Operator, messages.len() as u64, &name);
+            self.retry(Some(order_key));
+        }
+        Ok(messages.len())
+    }
+}
+
+// === impl InboundWriter ===
+
+impl InboundWriter<'_> {
+    /// Whether any order key has set-aside messages.
+    pub(crate) fn holds_any(&self) -> bool {
+        !self.pending.is_empty() || self.set_aside.index.lock().count > 0
+    }
+
+    /// Whether the messages of an order key have to follow earlier ones that are set aside.
+    pub(crate) fn holds(&self, order_key: &str) -> bool {
+        self.pending_keys.contains(order_key)
+            || self
+                .set_aside
+                .index
+                .lock()
+                .last_number_of(order_key)
+                .is_some()
+    }
+
+    /// Whether the transport should flush before it adds another message.
+    pub(crate) fn is_full(&self) -> bool {
+        self.pending_bytes >= APPEND_BYTES_MAX
+    }
+
+    /// Adds a message to those that the next flush sets aside. `reason` is [`FOLLOWS_REJECTED`] for
+    /// a message that is not rejected itself.
+    pub(crate) fn push(
+        &mut self,
+        link: &Running,
+        message: Inbound,
+        reason: &str,
+    ) -> Result<(), NotSetAside> {
+        let set_aside = self.set_aside;
+        if !spec::sets_aside(&set_aside.link.spec) && !self.holds(&message.order_key) {
+            return Err(NotSetAside::Blocks);
+        }
+        if !set_aside.has_feature_level() {
+            return Err(NotSetAside::FeatureLevel);
+        }
+
+        let value = inbound_records::encode(&message, reason);
+        let pending_bytes = self.pending_bytes + value.len() + OVERHEAD_BYTES;
+        if value.len() > VALUE_BYTES_MAX {
+            return Err(NotSetAside::TooLarge);
+        }
+        if link.set_aside.bytes() + pending_bytes > set_aside.node.config().link.set_aside_bytes_max
+        {
+            return Err(NotSetAside::NoRoom);
+        }
+
+        self.pending_bytes = pending_bytes;
+        self.pending_keys.insert(message.order_key.clone());
+        self.pending.push(PendingMessage {
+            order_key: message.order_key,
+            reason: reason.to_owned(),
+            value,
+        });
+        Ok(())
+    }
+
+    /// Writes the pending messages, and waits until they are durable.
+    pub(crate) async fn flush(&mut self) -> Result<(), Failure> {
+        self.flush_first(usize::MAX).await
+    }
+
+    /// Like [`InboundWriter::flush`], but forgets the pending messages after the first `count`.
+    pub(crate) async fn flush_first(&mut self, count: usize) -> Result<(), Failure> {
+        let mut pending = std::mem::take(&mut self.pending);
+        pending.truncate(count);
+        self.pending_keys.clear();
+        self.pending_bytes = 0;
+
+        let mut bytes = 0;
+        let mut start = 0;
+        for (place, message) in pending.iter().enumerate() {
+            let size = message.value.len() + OVERHEAD_BYTES;
+            if place > start && bytes + size > APPEND_BYTES_MAX {
+                Box::pin(self.append(&pending[start..place])).await?;
+                (start, bytes) = (place, 0);
+            }
+            bytes += size;
+        }
+        if start < pending.len() {
+            Box::pin(self.append(&pending[start..])).await?;
+        }
+        Ok(())
+    }
+
+    async fn append(&mut self, messages: &[PendingMessage]) -> Result<(), Failure> {
+        let set_aside = self.set_aside;
+        let first_number = FIRST_INBOUND_NUMBER.max(set_aside.index.lock().last_number + 1);
+        let values: Vec<_> = (first_number..)
+            .zip(messages)
+            .map(|(number, message)| (set_aside.key(number), Some(message.value.clone())))
+            .collect();
+
+        let guard = set_aside.ownership.guard()?;
+        *self.is_index_current = false;
+        let first_offset = set_aside
+            .store
+            .append(guard.as_ref(), values.into_iter())
+            .await?;
+        *self.is_index_current = true;
+
+        let mut index = set_aside.index.lock();
+        for (place, (number, message)) in (0..).zip((first_number..).zip(messages)) {
+            let PendingMessage {
+                order_key,
+                reason,
+                value,
+            } = message;
+            if reason != FOLLOWS_REJECTED && index.last_number_of(order_key).is_none() {
+                let name = format!("the inbound message to {order_key}");
+                set_aside.counters.set_aside(&name, reason);
+            }
+            let stored = Stored {
+                number,
+                offset: first_offset.plus(place),
+                bytes: value.len() + OVERHEAD_BYTES,
+            };
+            index.add(order_key, reason, stored);
+        }
+        Ok(())
+    }
+
+    /// Deletes messages, each given by its order key and its number.
+    async fn delete(&mut self, messages: &[(String, u64)]) -> Result<(), Failure> {
+        let set_aside = self.set_aside;
+        let keys: Vec<_> = messages
+            .iter()
+            .map(|(_, number)| set_aside.key(*number))
+            .collect();
+
+        let guard = set_aside.ownership.guard()?;
+        *self.is_index_current = false;
+        set_aside.store.delete(guard.as_ref(), &keys).await?;
+        *self.is_index_current = true;
+
+        let mut index = set_aside.index.lock();
+        for (order_key, number) in messages {
+            index.remove(order_key, *number);
+        }
+        index.end_drained_retries();
+        Ok(())
+    }
+
+    /// Stores a page of retried messages in the local topics, and deletes them here. A rejection
+    /// ends the retry of the message's order key.
+    async fn store_again(
+        &mut self,
+        link: &Running,
+        mut page: Vec<(u64, Inbound)>,
+    ) -> Result<(), Failure> {
+        while !page.is_empty() {
+            let bodies: Vec<_> = page.iter().map(|(_, message)| &message.body).collect();
+            let StoredAgain { count, rejection } = match Kind::of(&link.link.spec) {
+                Kind::Mqtt => Box::pin(mqtt::store_again(link, &bodies)).await?,
+                Kind::Kafka => Box::pin(kafka::store_again(link, &bodies)).await?,
+            };
+
+            let stored: Vec<_> = page
+                .drain(..count)
+                .map(|(number, message)| (message.order_key, number))
+                .collect();
+            self.delete(&stored).await?;
+
+            if let (Some(reason), Some((_, rejected))) = (rejection, page.first()) {
+                let order_key = rejected.order_key.clone();
+                self.set_aside.index.lock().reject(&order_key, &reason);
+                page.retain(|(_, message)| message.order_key != order_key);
+            }
+        }
+        Ok(())
+    }
+}
