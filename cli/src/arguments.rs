@@ -111,7 +111,9 @@ pub(crate) enum Command {
     /// Both hold topics, configs, routes, users, ACLs, group offsets, MQTT sessions and retained
     /// messages. With --to, the backup also holds the records of topics, and sends only those that the
     /// store lacks. Repeating the command resumes an interrupted backup.
-    #[command(after_help = EXIT_CODES)]
+    #[command(
+        after_help = "Exit codes: 0 done, 1 failed, 2 usage error, 3 the backup lacks records."
+    )]
     Backup(crate::remote_command::backup::BackupArguments),
     /// Restore a backup into a running, empty cluster.
     #[command(after_help = EXIT_CODES)]

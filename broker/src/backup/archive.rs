@@ -325,20 +325,11 @@ impl Archive {
         })
     }
 
-    /// Returns a warning if the store's directory is deleted when the node's service stops.
-    pub(super) async fn private_tmp_warning(&self) -> Option<String> {
+    /// Returns the store's directory if that is deleted when the node's service stops.
+    pub(super) async fn private_tmp_directory(&self) -> Option<PathBuf> {
         let root = self.directory.clone()?;
         let fs = self.env.fs.clone();
-        let check = move || {
-            fs.is_in_private_tmp(&root).then(|| {
-                format!(
-                    "this backup will be lost when the node's service or machine stops, because {} \
-                     is in a private or in-memory temporary directory (systemd's PrivateTmp); back \
-                     up to another directory",
-                    root.display()
-                )
-            })
-        };
+        let check = move || fs.is_in_private_tmp(&root).then_some(root);
         self.env.blocking("private tmp", check).await.flatten()
     }
 

@@ -1,6 +1,8 @@
 //! The failures of backups and of their restores. Each text is shown to the operator, either in a
 //! job's status or as the message of a [`TopicError`].
 
+use std::path::PathBuf;
+
 use mainstem_broker_core::{Core, ErrorCode, TopicError, tier::RouteConflict};
 use mainstem_log::PartitionError;
 use mainstem_metadata::{ApplyError, ProposeError};
@@ -62,6 +64,12 @@ pub(super) enum BackupError {
     Restoring,
     #[error("there is no topic {0}")]
     UnknownTopic(String),
+    #[error(
+        "{} is in a private or in-memory temporary directory (systemd's PrivateTmp), where a backup \
+         would be lost when the node's service or machine stops; back up to another directory",
+        .0.display()
+    )]
+    PrivateTmp(PathBuf),
     #[error("no such partition or offset")]
     UnknownPage,
     #[error(

@@ -129,15 +129,15 @@ impl Broker {
         {
             return Err(BackupError::UnknownTopic(name.clone()));
         }
+        if let Some(directory) = archive.private_tmp_directory().await {
+            return Err(BackupError::PrivateTmp(directory));
+        }
 
         let writer = Writer::new(&self.core, archive);
         // The writer is checked before locking, because a clone would mistake the writer's lock for
         // a stale lock of its own.
         if !wanted.takes_over {
             writer.check().await?;
-        }
-        if let Some(warning) = archive.private_tmp_warning().await {
-            job.warn(warning);
         }
 
         let lock = Lock::new(&self.core, archive);

@@ -33,7 +33,9 @@ use super::{
 const NAMED_USERS_MAX: usize = 20;
 /// The timeout for the request in which the node creates all topics.
 const BEGIN_WAIT_MAX: Duration = Duration::from_secs(3600);
-/// The warning printed by every backup to a file and every restore from a file.
+/// The exit code of a backup to a file, unless the user has confirmed that it needs no records.
+const LACKS_RECORDS: u8 = 3;
+/// The warning that explains [`LACKS_RECORDS`], and that every restore from a file prints.
 const NO_RECORDS_WARNING: &str =
     "a backup file holds no records of topics; `mainstem backup --to DIRECTORY` includes them";
 const PARTIAL_BACKUP_ADVICE: &str = "the backup holds all but these records; keep an older backup that \
@@ -60,9 +62,13 @@ const SYNONYMS: [(&str, &str); 8] = [
 
 #[derive(Debug, Args)]
 pub(crate) struct BackupArguments {
-    /// The file to write, without records. It must not exist.
+    /// The file to write. It must not exist. A file holds no records, so the command exits with 3
+    /// unless --without-records is given.
     #[arg(value_parser = mainstem_process::settings::path())]
     file: Option<PathBuf>,
+    /// With FILE, confirm that the backup needs no records of topics.
+    #[arg(long, requires = "file", conflicts_with = "to")]
+    without_records: bool,
     /// The store that the node writes to: a directory on that node, as a path or as file:///DIRECTORY, or
     /// s3://BUCKET[/PREFIX].
     #[arg(long, value_name = "URL", value_parser = store_url, conflicts_with = "file")]
@@ -204,7 +210,7 @@ impl BackupArguments {
                 )
             }
             _ => Err(CommandError::Usage(
-                "give one of --to DIRECTORY (a backup with records), FILE (one without records), \
+                "give one of --to DIRECTORY (a backup with records), FILE --without-records, \
                  `list`, `status` and `verify`"
                     .to_owned(),
             )),
@@ -228,8 +234,14 @@ impl BackupArguments {
         });
 
         let code = written?.show(&self.options, "backed up")?;
-        output::warn(NO_RECORDS_WARNING);
-        Ok(code)
+        if self.without_records {
+            return Ok(code);
+        }
+
+        output::warn(&format!(
+            "{NO_RECORDS_WARNING}; if you need none, add --without-records"
+        ));
+        Ok(ExitCode::from(LACKS_RECORDS))
     }
 
     fn write(client: &Client, path: &Path, mut file: File) -> Result<Summary, CommandError> {
