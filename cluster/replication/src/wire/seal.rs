@@ -16,7 +16,7 @@ use crate::machine::FenceAnswer;
 const FENCED: u8 = 4;
 const DIGESTS: u8 = 5;
 /// Like [`DIGESTS`], with [`DigestOf::stored_ms`] after each digest. From feature level 8.
-const DATED_DIGESTS: u8 = 6;
+const DATED_DIGESTS: u8 = 16;
 
 /// The tag of a fenced segment, which no [`Unfenced`] has.
 const IS_FENCED: u8 = 0;
