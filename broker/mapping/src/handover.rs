@@ -3,7 +3,7 @@
 //! A change moves MQTT topics from one partition to another. A subscriber must read the old
 //! partition up to the change before reading the new partition past the change. The route's own
 //! Kafka topic counts as both old and new, because a different key moves an MQTT topic between that
-//! topic's partitions.
+//! topic's partitions. So does a Kafka topic that gains partitions.
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
@@ -12,7 +12,7 @@ use mainstem_metadata::{
     FeatureLevel, Image, Topic,
     mqtt_routes::{Boundary, MqttRoute},
 };
-use mainstem_record::{Offset, PartitionId, PartitionIndex};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 
 use crate::{filter, topic::split_first_level};
 
@@ -30,10 +30,19 @@ pub struct Handovers<'i> {
 }
 
 struct Change<'i> {
-    route: &'i MqttRoute,
+    cause: Cause<'i>,
     boundary: &'i Boundary,
-    /// True if the change adds the route, so that the route's Kafka topic gains MQTT topics.
-    is_addition: bool,
+}
+
+/// The reason why MQTT topics move.
+#[derive(Clone, Copy)]
+enum Cause<'i> {
+    /// The route was added, so its Kafka topic gains MQTT topics.
+    Addition(&'i MqttRoute),
+    /// The route was removed, so its Kafka topic loses MQTT topics.
+    Removal(&'i MqttRoute),
+    /// The Kafka topic has gained partitions.
+    Repartition(TopicId),
 }
 
 /// Lists the Kafka topics that a route with the filter `plain` can affect, including the topic
@@ -132,23 +141,62 @@ fn partitions(topic: &Topic) -> impl Iterator<Item = PartitionId> + use<> {
     indexes.map(move |index| PartitionId { topic: id, index })
 }
 
+/// Lists the changes that may have moved MQTT topics.
+fn changes(image: &Image) -> impl Iterator<Item = Change<'_>> {
+    let of_routes = image.mqtt_routes.with_closures().flat_map(|route| {
+        // Without `from_now`, a route has moved only the messages that were published while the
+        // route was being added.
+        let is_being_added = route.is_active() && !route.added.is_settled;
+        // `is_fenced` cannot serve here, because a restore clears it.
+        let is_measured = route.added.is_settled && image.feature_level >= FeatureLevel::V3;
+        let has_moved = route.from_now || is_measured || is_being_added;
+
+        let addition = has_moved.then_some(Change {
+            cause: Cause::Addition(route),
+            boundary: &route.added,
+        });
+        let removal = route.removed.as_ref().map(|boundary| Change {
+            cause: Cause::Removal(route),
+            boundary,
+        });
+        addition.into_iter().chain(removal)
+    });
+
+    let repartitions = image.mqtt_routes.repartitions().iter();
+    of_routes.chain(repartitions.map(|repartition| Change {
+        cause: Cause::Repartition(repartition.topic),
+        boundary: &repartition.boundary,
+    }))
+}
+
 // === impl Change ===
 
 impl Change<'_> {
     /// Whether publishes are waiting for this change to be settled. Other nodes may learn of the
     /// settlement first.
     fn is_settling(&self, image: &Image) -> bool {
-        !self.boundary.is_settled
-            && self.is_addition == self.route.is_active()
-            && image.feature_level >= FeatureLevel::V3
+        let is_superseded = matches!(self.cause, Cause::Addition(route) if !route.is_active());
+        !self.boundary.is_settled && !is_superseded && image.feature_level >= FeatureLevel::V3
+    }
+
+    /// Whether `accept` accepts a Kafka topic from which a settling change takes MQTT topics.
+    fn takes_from(&self, image: &Image, accept: impl Fn(&Topic) -> bool) -> bool {
+        match self.cause {
+            Cause::Addition(route) | Cause::Removal(route) => {
+                topics_near(image, route.pattern.plain(), Some(&route.topic))
+                    .any(|topic| loses_topics(image, route, topic) && accept(topic))
+            }
+            Cause::Repartition(id) => image.topic_by_id(id).is_some_and(|topic| accept(topic)),
+        }
     }
 
     /// Whether `topic` may gain MQTT topics by this change.
     fn gains(&self, image: &Image, topic: &Topic) -> bool {
-        if topic.name == self.route.topic {
-            self.is_addition || topic.partitions.len() > 1
-        } else {
-            !self.is_addition && shares_topics(image, self.route, topic)
+        match self.cause {
+            Cause::Addition(route) => topic.name == route.topic,
+            Cause::Removal(route) if topic.name == route.topic => topic.partitions.len() > 1,
+            Cause::Removal(route) => shares_topics(image, route, topic),
+            Cause::Repartition(id) => topic.id == id,
         }
     }
 
@@ -156,11 +204,12 @@ impl Change<'_> {
     /// yet.
     fn is_unsettled_in(&self, image: &Image, topic: &Topic) -> bool {
         if self.boundary.is_settled {
-            false
-        } else if self.is_addition {
-            shares_topics(image, self.route, topic)
-        } else {
-            topic.name == self.route.topic
+            return false;
+        }
+        match self.cause {
+            Cause::Addition(route) => shares_topics(image, route, topic),
+            Cause::Removal(route) => topic.name == route.topic,
+            Cause::Repartition(id) => topic.id == id,
         }
     }
 
@@ -183,12 +232,14 @@ impl Change<'_> {
 
     /// The partitions that have lost MQTT topics, each with the change's offset.
     fn losers(&self, image: &Image) -> impl Iterator<Item = (PartitionId, Offset)> {
-        let target = image.topics.get(&self.route.topic);
         let measured = self
             .boundary
             .offsets
             .keys()
-            .filter(move |id| self.is_addition || target == Some(*id))
+            .filter(move |id| match self.cause {
+                Cause::Removal(route) => image.topics.get(&route.topic) == Some(*id),
+                Cause::Addition(_) | Cause::Repartition(_) => true,
+            })
             .filter_map(move |id| image.topic_by_id(*id));
         let all = (!self.boundary.is_settled).then(|| image.topics_by_id.values());
         let unsettled = all
@@ -217,42 +268,22 @@ impl<'i> Handovers<'i> {
         let mut pending = Vec::new();
         let mut has_passed_all = true;
         let mut unsettled = Vec::new();
-        for route in image.mqtt_routes.with_closures() {
-            // Without `from_now`, a route has moved only the messages that were published while the
-            // route was being added.
-            let is_being_added = route.is_active() && !route.added.is_settled;
-            // `is_fenced` cannot serve here, because a restore clears it.
-            let is_measured = route.added.is_settled && image.feature_level >= FeatureLevel::V3;
-            let has_moved = route.from_now || is_measured || is_being_added;
-            let addition = has_moved.then_some((&route.added, true));
-            let removal = route.removed.as_ref().map(|removed| (removed, false));
-
-            for (boundary, is_addition) in addition.into_iter().chain(removal) {
-                let change = Change {
-                    route,
-                    boundary,
-                    is_addition,
-                };
-                if change.is_settling(image) {
-                    let mut near = topics_near(image, route.pattern.plain(), Some(&route.topic));
-                    let is_followed = near.any(|topic| {
-                        loses_topics(image, route, topic)
-                            && partitions(topic).any(|id| unread(id).is_some())
-                    });
-                    if is_followed {
-                        has_passed_all = false;
-                        unsettled.push(change);
-                    }
-                    continue;
-                }
-
-                let loser = change.losers(image).find_map(|(id, end)| {
-                    let left = unread(id).filter(|left| left.start < end)?;
+        for change in changes(image) {
+            if change.is_settling(image) {
+                let is_followed = |topic: &Topic| partitions(topic).any(|id| unread(id).is_some());
+                if change.takes_from(image, is_followed) {
                     has_passed_all = false;
-                    change.awaits(image, id, &left, end).then_some(id)
-                });
-                pending.extend(loser.map(|loser| (change, loser)));
+                    unsettled.push(change);
+                }
+                continue;
             }
+
+            let loser = change.losers(image).find_map(|(id, end)| {
+                let left = unread(id).filter(|left| left.start < end)?;
+                has_passed_all = false;
+                change.awaits(image, id, &left, end).then_some(id)
+            });
+            pending.extend(loser.map(|loser| (change, loser)));
         }
 
         pending.sort_unstable_by_key(|(change, _)| change.boundary.version);
@@ -377,6 +408,7 @@ mod tests {
                 topic: NAMES[to].to_owned(),
                 partitions: 1,
                 from_now,
+                admits_producers: false,
                 added: Boundary {
                     version,
                     offsets: [(id(from).topic, vec![Offset(5)])].into(),

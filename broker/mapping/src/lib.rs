@@ -21,10 +21,12 @@ pub mod topic;
 mod topic_of;
 mod user;
 
-use mainstem_broker_core::{core::is_legal_topic_name, internal_topics};
-use mainstem_config::{MqttAccess, MqttRetained, OVERFLOW_TOPIC, TopicConfig};
+use mainstem_broker_core::{
+    core::is_legal_topic_name, internal_topics, topics::mqtt::configured_mqtt_access,
+};
+use mainstem_config::{MqttAccess, OVERFLOW_TOPIC, TopicConfig};
 use mainstem_metadata::{
-    Image, PRESENCE_TOPIC, RouteTarget, Topic, TopicOrigin, mqtt_routes::MqttRoute,
+    FeatureLevel, Image, PRESENCE_TOPIC, RouteTarget, Topic, TopicOrigin, mqtt_routes::MqttRoute,
 };
 use mainstem_record::{Offset, PartitionId};
 
@@ -104,6 +106,7 @@ pub fn was_always_own(image: &Image, level: &str) -> bool {
         let mark = image.routes.get(MARK_LEVEL);
         matches!(route.target, RouteTarget::OwnTopic(_))
             && mark.is_none_or(|mark| route.since_version < mark.since_version)
+            && !image.mqtt_routes.moved_levels().contains_key(level)
     })
 }
 
@@ -145,28 +148,33 @@ pub fn is_misrouted(image: &Image, mqtt_topic: &str, kafka_topic: &str) -> bool 
 }
 
 /// Returns the access that MQTT clients have to a Kafka topic.
-///
-/// Without `mqtt.access`, clients have full access, except to internal topics, to names that begin
-/// with `_`, and to compacted topics. Compacted topics hold other applications' configuration and
-/// changelogs, unless `mqtt.retained` marks them as meant for MQTT.
 pub fn access(topic: &Topic, config: &TopicConfig) -> MqttAccess {
+    fixed_access(topic).unwrap_or_else(|| configured_mqtt_access(&topic.name, config))
+}
+
+/// Returns the access to one of the broker's own topics, which no config changes.
+fn fixed_access(topic: &Topic) -> Option<MqttAccess> {
     // Older releases allow clients to create a topic with the name of an internal topic.
     if topic.internal || internal_topics::find(&topic.name).is_some() {
-        return MqttAccess::None;
+        return Some(MqttAccess::None);
     }
     if topic.origin == TopicOrigin::DeadLetters {
-        return MqttAccess::None;
+        return Some(MqttAccess::None);
     }
-    if topic.is_presence() {
-        return MqttAccess::Read;
-    }
-    let is_last_value = config.mqtt_retained == MqttRetained::LastValue;
-    let closed = topic.name.starts_with('_') || (config.cleanup.compact && !is_last_value);
-    config.mqtt_access.unwrap_or(if closed {
-        MqttAccess::None
-    } else {
-        MqttAccess::Both
-    })
+    topic.is_presence().then_some(MqttAccess::Read)
+}
+
+/// Whether the publishes of the first level of a topic's name are rejected, because only
+/// `mqtt.access=auto` closes the topic. Nobody has chosen the overflow topic for them then. A level
+/// that goes to the overflow topic already is not rejected.
+pub fn rejects_by_default(image: &Image, topic: &Topic, config: &TopicConfig) -> bool {
+    config.mqtt_access.is_none()
+        && fixed_access(topic).is_none()
+        && access(topic, config) == MqttAccess::None
+        && !goes_to_overflow(image, &topic.name)
+        && image.mqtt_routes.active_closure(&topic.name).is_none()
+        // Below this level, no closure shows that a level has gone to the overflow topic.
+        && image.feature_level >= FeatureLevel::V3
 }
 
 /// Whether subscribers may see a Kafka topic's records.

@@ -463,6 +463,7 @@ fn image_with(partition: PartitionId, routes: &[RouteCase]) -> Image {
             topic: (*topic).to_owned(),
             partitions: 1,
             from_now: true,
+            admits_producers: false,
             added: boundary(*added),
             removed: removed.map(boundary),
         })

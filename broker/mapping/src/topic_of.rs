@@ -2,7 +2,7 @@
 //!
 //! The record of a publish identifies its own topic. A Kafka producer's record gets a topic from
 //! the routes that held at the record's offset, and never a topic that those routes send to another
-//! Kafka topic.
+//! Kafka topic. The exception is a route that admits producers, which counts only in its own topic.
 
 use std::ops::Range;
 
@@ -228,12 +228,23 @@ impl<'a> TopicOf<'a> {
         if goes_to_overflow(self.image, name) {
             return self.kafka_topic == OVERFLOW_TOPIC;
         }
+        if self.kafka_topic == OVERFLOW_TOPIC {
+            let (level, _) = topic::split_first_level(name);
+            let moved = self.routes().moved_levels().get(level);
+            return moved
+                .is_some_and(|closure| closure.held_at(OVERFLOW_TOPIC, self.partition, offset));
+        }
         matches!(place(name), Place::Own { level, .. } if level == self.kafka_topic)
     }
 
+    /// The route that decides whether a producer's record at `offset` may have the topic `name`.
     fn route_at(&self, name: &str, offset: Offset) -> Option<&'a MqttRoute> {
         let held = |route: &MqttRoute| route.held_at(self.kafka_topic, self.partition, offset);
-        self.routes().first(name, held).map(|route| &**route)
+        let route = self.routes().first(name, held)?;
+        if route.admits_producers && route.topic != self.kafka_topic {
+            return None;
+        }
+        Some(route)
     }
 
     fn routes(&self) -> &'a RouteTable {

@@ -144,6 +144,9 @@ pub struct CatalogTopic {
     /// The offsets without records, which a restore must not count. From feature level 5.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     gaps: Vec<(PartitionId, InnerGaps)>,
+    /// The ends of the partitions at each increase of their count. From feature level 8.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    repartitions: Vec<Vec<Offset>>,
     /// The topic's schema, from feature level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     schema: Option<Arc<mainstem_metadata::schemas::TopicSchema>>,
@@ -289,6 +292,7 @@ impl Broker {
         for topic in &mut catalog.topics {
             topic.retention = None;
             topic.gaps.clear();
+            topic.repartitions.clear();
         }
         Ok(catalog)
     }
@@ -326,6 +330,7 @@ impl Broker {
                     .collect(),
                 retention: Some(Retention::of(&self.core.topic_config(topic))),
                 gaps: image.inner_gaps(topic),
+                repartitions: image.mqtt_routes.repartition_ends(topic.id),
                 schema: image.schemas.get(&topic.id).cloned(),
                 has_sparkplug_metrics: image.sparkplug_metrics.contains(&topic.id),
                 shown_ends: gap::shown_ends(topic, &ends),

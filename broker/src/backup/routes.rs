@@ -6,7 +6,7 @@ use mainstem_broker_core::tier::{
 use mainstem_broker_mapping::loses_topics;
 use mainstem_metadata::{
     Command, Image, Topic,
-    mqtt_routes::{restore_order, topics_digest},
+    mqtt_routes::{RouteChange, restore_order, topics_digest},
 };
 
 use super::{BackupError, Catalog};
@@ -37,7 +37,8 @@ pub(super) fn check_routes(image: &Image, catalog: &Catalog) -> Result<(), Route
     planner(catalog).check_order(image, &topics, false)
 }
 
-/// Restores the backup's MQTT routes, skipping the changes that this cluster already has.
+/// Restores the backup's MQTT routes and repartitions, skipping the changes that this cluster
+/// already has.
 pub(super) async fn restore_routes(core: &Core, catalog: &Catalog) -> Result<(), BackupError> {
     let planner = planner(catalog);
     let is_new = |topic: &Topic| !catalog.has_topic(topic.id);
@@ -51,6 +52,18 @@ pub(super) async fn restore_routes(core: &Core, catalog: &Catalog) -> Result<(),
                 check_route_fits(&image, route, loses_topics, is_new)?;
                 planner.restore(&image, at, topics_digest(&image))
             }
+        };
+        let command = Command::AlterMqttRoutes { change };
+        core.metadata.propose(command).await?;
+    }
+
+    for topic in &catalog.topics {
+        if topic.repartitions.is_empty() || core.image().topic_by_id(topic.id).is_none() {
+            continue;
+        }
+        let change = RouteChange::RestoreRepartitions {
+            topic: topic.id,
+            ends: topic.repartitions.clone(),
         };
         let command = Command::AlterMqttRoutes { change };
         core.metadata.propose(command).await?;

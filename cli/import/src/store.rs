@@ -99,7 +99,10 @@ pub(super) async fn store(
             from_now: false,
         };
         let routes = broker.mqtt().routes();
-        routes.add(&admin, &route).await.map_err(rejected)?;
+        routes
+            .add_admitting_producers(&admin, &route)
+            .await
+            .map_err(rejected)?;
     }
 
     let mut importer = Importer {

@@ -17,7 +17,7 @@ use crate::{
     EpochFloors, FeatureLevel,
     error::StoreError,
     image::{Broker, ClockRecord, Complete, Image, Route, TierState, Topic},
-    mqtt_routes::RouteTable,
+    mqtt_routes::{Repartition, RouteTable},
     security::SecurityState,
 };
 
@@ -68,6 +68,8 @@ struct Form {
     security: SecurityState,
     #[serde(default, skip_serializing_if = "RouteTable::is_empty")]
     mqtt_routes: Arc<RouteTable>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    repartitions: Vec<Arc<Repartition>>,
     #[serde(default, skip_serializing_if = "TierState::is_unused")]
     tier: TierState,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -106,6 +108,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         group_configs: image.group_configs.clone(),
         security: image.security.clone(),
         mqtt_routes: image.mqtt_routes.clone(),
+        repartitions: image.mqtt_routes.repartitions().to_vec(),
         tier: image.tier.clone(),
         restore: image.restore,
         links: image.links.clone(),
@@ -172,7 +175,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
         per_broker_configs: form.per_broker_configs,
         group_configs: form.group_configs,
         security: form.security,
-        mqtt_routes: form.mqtt_routes,
+        mqtt_routes: Arc::new(form.mqtt_routes.with_repartitions(form.repartitions)),
         tier: form.tier,
         restore: form.restore,
         links: form.links,

@@ -7,7 +7,7 @@ use mainstem_metadata::{
     ConfigLayers, FeatureLevel, Image, InnerGaps, RouteTarget, Topic, TopicOrigin,
     mqtt_routes::MqttRoute,
 };
-use mainstem_record::PartitionId;
+use mainstem_record::{Offset, PartitionId};
 use mainstem_tier::{Origin, TopicDescription};
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,9 @@ pub(super) struct Details {
     /// hold only this topic's offsets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) routes: Vec<MqttRoute>,
+    /// The ends of the partitions at each increase of their count. From feature level 8.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) repartitions: Vec<Vec<Offset>>,
     /// For the overflow topic, the first levels that are stored there. Empty for other topics.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) overflow_levels: Vec<String>,
@@ -58,6 +61,7 @@ pub(crate) fn describe(image: &Image, topic: &Topic, config: &TopicConfig) -> To
     let mut details = Details {
         origin: topic.origin,
         routes: routes.collect(),
+        repartitions: image.mqtt_routes.repartition_ends(topic.id),
         overflow_levels: Vec::new(),
         retention: Some(RetentionLimits::of(config)),
         layers: topic.layers.as_deref().cloned(),

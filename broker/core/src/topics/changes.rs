@@ -87,6 +87,9 @@ impl TopicAdmin {
                 Err(error) => results.extend(vec![Err(error); count]),
             }
         }
+
+        let changed: Vec<_> = results.iter().flatten().cloned().collect();
+        Box::pin(self.until_settled_for_mqtt(&changed)).await;
         results
     }
 

@@ -88,6 +88,7 @@ impl TopicAdmin {
             return Err(TopicError::new(ErrorCode::InvalidPartitions, message));
         }
         limits::check_topic(total)?;
+        super::mqtt::check_leaders(&image, &topic)?;
 
         let factor = topic.replication_factor;
         let replicas = match request.assignments {

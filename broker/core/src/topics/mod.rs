@@ -6,6 +6,7 @@ pub mod configs;
 mod create;
 mod grow;
 pub mod limits;
+pub mod mqtt;
 pub(crate) mod name;
 pub(crate) mod redact;
 mod restore;

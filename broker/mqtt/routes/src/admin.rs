@@ -72,6 +72,7 @@ pub(super) fn draft(pattern: &RoutePattern, topic: &str) -> MqttRoute {
         topic: topic.to_owned(),
         partitions: 1,
         from_now: true,
+        admits_producers: false,
         added: Boundary::default(),
         removed: None,
     }
@@ -137,6 +138,28 @@ impl Routes {
         caller: &'a Caller,
         new: &'a NewRoute,
     ) -> BoxFuture<'a, Result<RouteInfo, AdminError>> {
+        self.add_route(caller, new, false)
+    }
+
+    /// Like [`Self::add`], for a route that [admits producers](MqttRoute::admits_producers). Only an
+    /// import adds such a route, because its cluster has no records that are hidden from MQTT.
+    ///
+    /// # Errors
+    /// As for [`Self::add`].
+    pub fn add_admitting_producers<'a>(
+        &'a self,
+        caller: &'a Caller,
+        new: &'a NewRoute,
+    ) -> BoxFuture<'a, Result<RouteInfo, AdminError>> {
+        self.add_route(caller, new, true)
+    }
+
+    fn add_route<'a>(
+        &'a self,
+        caller: &'a Caller,
+        new: &'a NewRoute,
+        admits_producers: bool,
+    ) -> BoxFuture<'a, Result<RouteInfo, AdminError>> {
         Box::pin(async move {
             let core = &self.router.core;
             let router = &self.router;
@@ -153,7 +176,9 @@ impl Routes {
                 let version = match same {
                     Some(route) if attempt > 0 => Some(route.added.version),
                     _ => {
-                        let change = self.prepare_addition(&image, &pattern, new).await?;
+                        let change = self
+                            .prepare_addition(&image, &pattern, new, admits_producers)
+                            .await?;
                         self.propose(change).await?
                     }
                 };
@@ -245,6 +270,7 @@ impl Routes {
         image: &Image,
         pattern: &RoutePattern,
         new: &NewRoute,
+        admits_producers: bool,
     ) -> Result<RouteChange, AdminError> {
         let router = &self.router;
         if image.is_restoring() {
@@ -273,6 +299,7 @@ impl Routes {
             pattern: pattern.clone(),
             topic: topic.id,
             from_now: new.from_now,
+            admits_producers,
             offsets,
             before,
         })

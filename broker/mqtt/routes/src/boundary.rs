@@ -1,6 +1,7 @@
 //! Completes a change of the routes. The proposer waits for the other nodes, and then records the
 //! end offsets of the Kafka topics that lost MQTT topics. If the proposer fails, any node completes
-//! the change.
+//! the change. The creation of a topic or of partitions may cause a change too. Its proposer is not
+//! the router, so the first live node completes it.
 //!
 //! From feature level 3, the change is settled only once every live node has applied the change,
 //! and each end offset is committed and [fenced](super::fence).
@@ -10,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use mainstem_broker_core::{
     Core, ErrorCode,
     calls::{Code, Endpoint, Incoming, Reply, malformed},
@@ -21,8 +22,8 @@ use mainstem_broker_mapping::{loses_topics, must_settle_before, shares_topics, t
 use mainstem_broker_mqtt_base::{PublishError, limits::RETRY_PAUSE, partitions_of};
 use mainstem_broker_security::AdminError;
 use mainstem_metadata::{
-    Command, FeatureLevel, Image, Sideline, Topic,
-    mqtt_routes::{MqttRoute, RouteChange, TopicOffsets},
+    Broker, Command, FeatureLevel, Image, Sideline, Topic,
+    mqtt_routes::{MqttRoute, Repartition, RouteChange, TopicOffsets},
 };
 use mainstem_peers::Service;
 use mainstem_record::{Offset, PartitionId, TopicId};
@@ -49,6 +50,8 @@ const LOSERS_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const FENCE_PAUSE: Duration = Duration::from_millis(5);
 /// Partitions that are fenced at once.
 const FENCED_AT_ONCE: usize = 32;
+/// Changes of topics that are settled at once.
+const SETTLED_AT_ONCE: usize = 16;
 
 /// The end offset that a boundary uses, chosen so that no acknowledged record is on the wrong side.
 #[derive(Debug, Clone, Copy)]
@@ -84,25 +87,58 @@ fn losers<'i>(image: &'i Image, route: &MqttRoute) -> Vec<&'i Topic> {
         .collect()
 }
 
-/// Returns the [`losers`] of the change that was committed at `version`, or nothing if the change
-/// is settled.
-fn losers_at(image: &Image, version: u64) -> Vec<TopicId> {
+/// Returns the Kafka topics that lose MQTT topics by the change that was committed at `version`, or
+/// `None` if the change is settled.
+fn losers_at(image: &Image, version: u64) -> Option<Vec<&Topic>> {
     let route = image
         .mqtt_routes
         .unsettled()
         .iter()
         .find(|route| route.last_change().version == version);
-    let topics = route.map_or_else(Vec::new, |route| losers(image, route));
-    topics.iter().map(|topic| topic.id).collect()
+    if let Some(route) = route {
+        return Some(losers(image, route));
+    }
+
+    let repartition =
+        unsettled_repartitions(image).find(|open| open.boundary.version == version)?;
+    Some(vec![image.topic_by_id(repartition.topic)?])
 }
 
-fn unsettled(image: &Image) -> Vec<u64> {
+fn unsettled_repartitions(image: &Image) -> impl Iterator<Item = &Arc<Repartition>> {
+    let all = image.mqtt_routes.repartitions().iter();
+    all.filter(|repartition| !repartition.boundary.is_settled)
+}
+
+/// Returns the versions of the unsettled repartitions, and of the unsettled changes of the routes
+/// that `accept` accepts.
+fn unsettled(image: &Image, accept: impl Fn(&MqttRoute) -> bool) -> Vec<u64> {
     image
         .mqtt_routes
         .unsettled()
         .iter()
+        .filter(|route| accept(route))
         .map(|route| route.last_change().version)
+        .chain(unsettled_repartitions(image).map(|open| open.boundary.version))
         .collect()
+}
+
+/// Returns the versions of the unsettled repartitions of the Kafka topics that `route` can affect.
+fn repartitions_near(image: &Image, route: &MqttRoute) -> Vec<u64> {
+    let is_near = |id: TopicId| {
+        topics_near(image, route.pattern.plain(), Some(&route.topic)).any(|topic| topic.id == id)
+    };
+    unsettled_repartitions(image)
+        .filter(|open| is_near(open.topic))
+        .map(|open| open.boundary.version)
+        .collect()
+}
+
+/// The nodes that must confirm a change, ordered by id.
+fn live_nodes(image: &Image) -> impl Iterator<Item = &Broker> {
+    image
+        .brokers
+        .values()
+        .filter(|broker| broker.roles.serves_clients() && !broker.fenced && !broker.lost)
 }
 
 // === impl Router ===
@@ -114,16 +150,50 @@ impl Router {
         Endpoint::calls(Arc::downgrade(self), reply).serve(&self.core, Service::MQTT_ROUTES);
         let this = self.clone();
         self.core.spawn("mqtt route boundaries", async move {
-            let settling = Box::pin(this.keep_settling());
+            let settling = Box::pin(join(this.keep_settling(), this.settle_topic_changes()));
             this.core.stop.run_until_cancelled(settling).await;
         });
+    }
+
+    /// Settles repartitions and moves of first levels at once, while this is the first live node.
+    async fn settle_topic_changes(&self) {
+        let mut changes = self.core.metadata.changes();
+        loop {
+            changes.borrow_and_update();
+            let open = self.own_topic_changes();
+            if open.is_empty() {
+                match changes.changed().await {
+                    Ok(()) => continue,
+                    Err(_) => return,
+                }
+            }
+
+            let settling = open.into_iter().map(|version| self.settle(version));
+            if let Some(error) = join_all(settling).await.into_iter().find_map(Result::err) {
+                tracing::debug!(%error, "failed to settle a change of a topic; retrying");
+                self.core.env.sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    /// The versions of the changes that [`Self::settle_topic_changes`] has to settle next.
+    fn own_topic_changes(&self) -> Vec<u64> {
+        let image = self.core.image();
+        let first = live_nodes(&image).find(|node| node.sideline.is_none());
+        if first.is_none_or(|node| node.id != self.core.node_id()) {
+            return Vec::new();
+        }
+
+        let mut open = unsettled(&image, MqttRoute::is_move);
+        open.truncate(SETTLED_AT_ONCE);
+        open
     }
 
     async fn keep_settling(&self) {
         let mut changes = self.core.metadata.changes();
         loop {
             changes.borrow_and_update();
-            let open = unsettled(&self.core.image());
+            let open = unsettled(&self.core.image(), |_| true);
             if open.is_empty() {
                 match changes.changed().await {
                     Ok(()) => continue,
@@ -287,6 +357,10 @@ impl Router {
                     })?;
                 }
             }
+            for version in repartitions_near(image, route) {
+                Box::pin(self.settle(version)).await?;
+            }
+
             let topics = losers(image, route);
             self.fence_topics(&topics, 0, 0).await?;
         }
@@ -318,7 +392,7 @@ impl Router {
     }
 
     async fn settle(&self, boundary: u64) -> Result<(), AdminError> {
-        let is_open = || unsettled(&self.core.image()).contains(&boundary);
+        let is_open = || unsettled(&self.core.image(), |_| true).contains(&boundary);
         if self.until_applied(boundary).await && !is_open() {
             return Ok(());
         }
@@ -332,16 +406,9 @@ impl Router {
         }
 
         let image = self.core.image();
-        let route = image
-            .mqtt_routes
-            .unsettled()
-            .iter()
-            .find(|route| route.last_change().version == boundary);
-        let Some(route) = route else {
+        let Some(topics) = losers_at(&image, boundary) else {
             return Ok(());
         };
-
-        let topics = losers(&image, route);
         let offsets = if image.feature_level >= FeatureLevel::V3 {
             self.fence_topics(&topics, boundary, boundary).await?
         } else {
@@ -366,12 +433,8 @@ impl Router {
         let Some(access) = self.core.access() else {
             return is_confirmed;
         };
-        let image = self.core.image();
-        let live = image
-            .brokers
-            .values()
-            .filter(|broker| broker.roles.serves_clients() && !broker.fenced && !broker.lost);
-        for node in live.map(|broker| broker.id) {
+        let live: Vec<_> = live_nodes(&self.core.image()).map(|node| node.id).collect();
+        for node in live {
             if node == self.core.node_id() {
                 continue;
             }
@@ -396,7 +459,11 @@ impl Router {
     /// exist before the next publish.
     async fn drain(&self, version: u64) -> bool {
         self.core.drain_forwarded(None, DRAIN_TIMEOUT).await;
-        let ids = losers_at(&self.core.image(), version);
+        let ids: Vec<_> = losers_at(&self.core.image(), version)
+            .unwrap_or_default()
+            .iter()
+            .map(|topic| topic.id)
+            .collect();
         let draining = self
             .core
             .drain_forwarded(Some(ids.as_slice()), LOSERS_DRAIN_TIMEOUT);

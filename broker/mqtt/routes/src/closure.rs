@@ -4,30 +4,21 @@
 //! Such a *closure* is stored as a route into the overflow topic that no publish follows. A closure
 //! has a route's boundaries, so subscribers know where the messages are, and get the messages in
 //! order. The first publish that finds the topic closed adds the closure, and the first publish
-//! that finds the topic open again removes the closure.
+//! that finds the topic open again removes the closure. A topic that only `mqtt.access=auto` closes
+//! gets no closure, because its publishes are rejected.
 
 use std::sync::Arc;
 
 use mainstem_broker_core::ErrorCode;
-use mainstem_broker_mapping::topic::split_first_level;
 use mainstem_broker_mqtt_base::PublishError;
 use mainstem_broker_security::AdminError;
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use mainstem_metadata::{
     Applied, Command, FeatureLevel, Image, RouteTarget,
-    mqtt_routes::{MqttRoute, RouteChange, RoutePattern},
+    mqtt_routes::{RouteChange, RoutePattern},
 };
 
 use super::{Router, admin::draft};
-
-/// The closure of `level` that has not ended.
-fn closure<'i>(image: &'i Image, level: &str) -> Option<&'i Arc<MqttRoute>> {
-    image
-        .mqtt_routes
-        .closures()
-        .iter()
-        .find(|route| route.is_active() && split_first_level(route.pattern.plain()).0 == level)
-}
 
 // === impl Router ===
 
@@ -38,10 +29,11 @@ impl Router {
         let (Some(RouteTarget::OwnTopic(_)), Some(own)) = (target, image.topic(level)) else {
             return false;
         };
+        let is_active = || image.mqtt_routes.active_closure(level).is_some();
         image.feature_level >= FeatureLevel::V3
             && match self.access(own) {
-                MqttAccess::None => closure(image, level).is_none(),
-                MqttAccess::Both | MqttAccess::Write => closure(image, level).is_some(),
+                MqttAccess::None => self.diverts(image, own) && !is_active(),
+                MqttAccess::Both | MqttAccess::Write => is_active(),
                 MqttAccess::Read => false,
             }
     }
@@ -79,7 +71,7 @@ impl Router {
         if !self.needs_closure_change(&image, level) {
             return Ok(None);
         }
-        let change = match closure(&image, level) {
+        let change = match image.mqtt_routes.active_closure(level) {
             Some(closure) => self.prepare_removal(&image, closure).await?,
             None => self.prepare_closure(&image, level).await?,
         };
@@ -107,6 +99,7 @@ impl Router {
             pattern,
             topic: overflow.id,
             from_now: true,
+            admits_producers: false,
             offsets,
             before: None,
         })

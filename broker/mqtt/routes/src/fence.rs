@@ -7,7 +7,8 @@
 //! asked, and so rejects every publish that was routed before the last known change. A segment roll
 //! under the same leader rejects nothing.
 //!
-//! A publish whose topic is moving waits until the change is settled.
+//! A publish whose topic is moving waits until the change is settled. When a Kafka topic gains
+//! partitions, all of its MQTT topics count as moving.
 //!
 //! A publish that goes to the overflow topic before its first level is decided names that level.
 //! The leader rejects such a publish once the level has a Kafka topic, so the search that decides
@@ -63,6 +64,14 @@ pub fn is_moving(image: &Image, mqtt_topic: &str) -> bool {
         && unsettled.any(|route| topic::matches(route.pattern.plain(), mqtt_topic))
 }
 
+/// Whether publishes to the Kafka topic `id` have to wait, because it is gaining partitions.
+fn is_repartitioning(image: &Image, id: TopicId) -> bool {
+    image
+        .mqtt_routes
+        .repartitions_of(id)
+        .any(|repartition| !repartition.boundary.is_settled)
+}
+
 /// Whether a boundary may lie in a partition to which `mqtt_topic` went before.
 fn has_moved(image: &Image, mqtt_topic: &str) -> bool {
     let (level, _) = topic::split_first_level(mqtt_topic);
@@ -108,7 +117,11 @@ fn inherited_floor(image: &Image, id: PartitionId) -> u64 {
             route.added.version
         }
     });
-    versions.max().unwrap_or(0)
+    let repartitions = image
+        .mqtt_routes
+        .repartitions_of(id.topic)
+        .map(|repartition| repartition.boundary.version);
+    versions.chain(repartitions).max().unwrap_or(0)
 }
 
 // === impl RouteFence ===
@@ -207,13 +220,18 @@ impl RouteFence {
 // === impl Stamp ===
 
 impl Stamp {
-    /// Returns the stamp of a repeated publish that goes to the partition of the first attempt.
+    /// Returns the stamp of a repeated publish that goes to `former`, the first attempt's partition.
     /// Returns `None` if the publish could be stored after a boundary there.
-    pub fn of_repeat(image: &Image, mqtt_topic: &str) -> Option<Self> {
+    pub fn of_repeat(image: &Image, former: PartitionId, mqtt_topic: &str) -> Option<Self> {
         if image.feature_level < FeatureLevel::V3 {
             return Some(Self::default());
         }
-        if is_moving(image, mqtt_topic) || has_moved(image, mqtt_topic) {
+        let is_repartitioned = image
+            .mqtt_routes
+            .repartitions_of(former.topic)
+            .next()
+            .is_some();
+        if is_repartitioned || is_moving(image, mqtt_topic) || has_moved(image, mqtt_topic) {
             return None;
         }
         Some(Self {
@@ -246,8 +264,11 @@ impl Router {
             }
             let (level, _) = topic::split_first_level(mqtt_topic);
             let changed_at = image.mqtt_routes.version().max(decided_at(&image, level));
-            if is_moving(&image, mqtt_topic) {
-                Box::pin(self.until_moved(mqtt_topic)).await?;
+            let must_wait = |image: &Image| {
+                is_moving(image, mqtt_topic) || is_repartitioning(image, stored_in.id)
+            };
+            if must_wait(&image) {
+                Box::pin(self.until_moved(must_wait)).await?;
             } else if changed_at <= version {
                 let may_leave = matches!(via, Via::Overflow) && is_undecided(&image, level);
                 let routed = Some(Routed {
@@ -259,16 +280,17 @@ impl Router {
         }
     }
 
-    async fn until_moved(&self, mqtt_topic: &str) -> Result<(), PublishError> {
+    async fn until_moved(&self, must_wait: impl Fn(&Image) -> bool) -> Result<(), PublishError> {
         let mut changes = self.core.metadata.changes();
         let moved = async {
-            while is_moving(&self.core.image(), mqtt_topic) {
+            while must_wait(&self.core.image()) {
                 changes.changed().await.ok()?;
             }
             Some(())
         };
         let moved = self.core.env.timeout(APPLY_WAIT, moved).await;
-        let reason = "a change of the topic's route waits for a partition or a node";
+        let reason =
+            "a change of the topic's route or partition count waits for a partition or a node";
         let waits = || PublishError::Transient(reason.to_owned());
         moved.ok().flatten().ok_or_else(waits)
     }

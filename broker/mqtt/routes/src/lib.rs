@@ -11,11 +11,15 @@
 //! - `closure`: a first level whose Kafka topic is closed to MQTT.
 //! - `explain`: where a topic goes, and why.
 //! - `first_record`: the configs of a topic that a Kafka client has created before the first publish.
-//! - `own_topic`: creating the Kafka topic of a first level, and recording that decision.
+//! - `own_topic`: creating the Kafka topic of a first level, and recording that decision; moving a
+//!   level that an explicit creation has missed.
 //! - `unrecorded`: deciding a first level that may have gone to the overflow topic without a record.
 //!
-//! The Kafka topic of a first level is decided once and recorded in the metadata, and never changes
-//! afterwards. The decision is recorded before the level's first record, with one exception. Past
+//! The Kafka topic of a first level is decided once and recorded in the metadata. Only the explicit
+//! creation of a topic changes it, which moves the level out of the overflow topic as a change of
+//! routes would.
+//!
+//! The decision is recorded before the level's first record, with one exception. Past
 //! the limit on created topics, a fleet may bring a new level with every device, so such levels are
 //! recorded in the background, up to a limit. A mark, recorded before the first such level, says
 //! that any level decided later may have records in the overflow topic. See
@@ -298,6 +302,20 @@ impl Router {
         mapping::access(topic, &self.core.topic_config(topic))
     }
 
+    /// Whether the publishes of the first level of `own` go to the overflow topic, because `own` is
+    /// closed to MQTT.
+    fn diverts(&self, image: &Image, own: &Topic) -> bool {
+        let config = self.core.topic_config(own);
+        mapping::access(own, &config) == MqttAccess::None
+            && !mapping::rejects_by_default(image, own, &config)
+    }
+
+    /// Whether `mqtt.access` rejects the publishes to `mqtt_topic`.
+    pub fn is_rejected_by_access(&self, mqtt_topic: &str) -> bool {
+        let settled = self.settled(&self.core.image(), mqtt_topic);
+        matches!(settled, KnownRoute::Rejected)
+    }
+
     fn settled(&self, image: &Image, mqtt_topic: &str) -> KnownRoute {
         if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
             let Some(topic) = image.topic(&route.topic) else {
@@ -317,8 +335,8 @@ impl Router {
         };
         let by_access = |own: &Arc<Topic>| match self.access(own) {
             MqttAccess::Both | MqttAccess::Write => KnownRoute::To(own.clone(), Via::FirstLevel),
-            MqttAccess::Read => KnownRoute::Rejected,
-            MqttAccess::None => overflow(),
+            MqttAccess::None if self.diverts(image, own) => overflow(),
+            MqttAccess::Read | MqttAccess::None => KnownRoute::Rejected,
         };
 
         let Place::Own { level, .. } = mapping::place(mqtt_topic) else {
@@ -379,7 +397,7 @@ impl Router {
             (None, _) if image.feature_level >= FeatureLevel::V3 && !has_room_for_route(image) => {
                 false
             }
-            (_, Some(own)) => self.access(own) != MqttAccess::None,
+            (_, Some(own)) => !self.diverts(image, own),
             (Some(RouteTarget::OwnTopic(_)), None) => true,
             (None, None) => !self.is_full(image) && self.may_create(image),
         };
@@ -457,12 +475,12 @@ impl Router {
             (Some(RouteTarget::OwnTopic(_)), None) => return Err(Rejection::Quota.into()),
             (Some(RouteTarget::OwnTopic(_)), Some(_)) => return Ok(()),
             (None, _) if !has_room_for_route(image) => return Ok(()),
-            (None, _) if self.unrecorded.lock().contains(level) => RouteTarget::Overflow,
+            (None, _) if self.unrecorded.lock().contains(level) => {
+                return Box::pin(self.record_overflowed(level)).await;
+            }
             (None, None) if self.is_full(image) => return self.record_mark().await,
-            (None, Some(topic)) => match self.access(topic) {
-                MqttAccess::None => RouteTarget::Overflow,
-                _ => RouteTarget::OwnTopic(topic.id),
-            },
+            (None, Some(topic)) if self.diverts(image, topic) => RouteTarget::Overflow,
+            (None, Some(topic)) => RouteTarget::OwnTopic(topic.id),
             (None, None) if self.may_create(image) => {
                 return Box::pin(self.create_own_topic(image, level)).await;
             }
@@ -514,7 +532,7 @@ impl Router {
     async fn record_unrecorded(&self, first: String) {
         let mut next = Some(first);
         while let Some(level) = next {
-            while let Err(error) = self.record_route(&level, RouteTarget::Overflow).await {
+            while let Err(error) = self.record_overflowed(&level).await {
                 tracing::debug!(%error, "failed to record an overflow route; retrying");
                 self.core.env.sleep(RETRY_PAUSE).await;
             }
@@ -532,7 +550,7 @@ impl Router {
             // Iterate in reverse, towards the background task, which continues meanwhile.
             for level in levels.iter().rev() {
                 if !self.core.image().routes.contains_key(level) {
-                    self.record_route(level, RouteTarget::Overflow).await?;
+                    self.record_overflowed(level).await?;
                 }
             }
             Ok::<(), PublishError>(())

@@ -5,7 +5,11 @@
 //! publish waits for both.
 
 use mainstem_broker_mqtt_base::PublishError;
-use mainstem_metadata::{Image, RouteTarget, Topic};
+use mainstem_config::MqttAccess;
+use mainstem_metadata::{
+    Command, FeatureLevel, Image, ProposeError, RouteTarget, Topic, TopicOrigin,
+    mqtt_routes::RouteChange,
+};
 use mainstem_record::{PartitionId, PartitionIndex};
 
 use super::Router;
@@ -31,6 +35,47 @@ impl Router {
 
         self.record_route(level, RouteTarget::OwnTopic(topic.id))
             .await
+    }
+
+    /// Records the decision for an undecided level whose publishes have gone to the overflow topic.
+    /// The explicit creation of a topic moves only a level that is recorded, so this catches up on
+    /// that move.
+    pub(super) async fn record_overflowed(&self, level: &str) -> Result<(), PublishError> {
+        if self.move_to_explicit_topic(level).await? {
+            return Ok(());
+        }
+        self.record_route(level, RouteTarget::Overflow).await?;
+
+        // The topic may have been created just before the decision.
+        self.move_to_explicit_topic(level).await?;
+        Ok(())
+    }
+
+    /// Whether `own` takes the undecided level of its name, even if that level has overflowed.
+    pub(super) fn takes_level(&self, image: &Image, own: &Topic) -> bool {
+        image.feature_level >= FeatureLevel::V8
+            && own.origin == TopicOrigin::Admin
+            && self.access(own) != MqttAccess::None
+    }
+
+    /// Moves `level` to the Kafka topic of its name, if that topic takes it. Returns whether it has.
+    async fn move_to_explicit_topic(&self, level: &str) -> Result<bool, PublishError> {
+        let image = self.core.image();
+        let own = image.topic(level);
+        let Some(own) = own.filter(|own| self.takes_level(&image, own)) else {
+            return Ok(false);
+        };
+
+        let change = RouteChange::MoveLevel { topic: own.id };
+        let command = Command::AlterMqttRoutes { change };
+        match self.core.metadata.propose(command).await {
+            Ok(_) => Ok(true),
+            Err(ProposeError::Apply(error)) => {
+                tracing::warn!(%level, %error, "failed to move a first level to its Kafka topic");
+                Ok(false)
+            }
+            Err(error) => Err(PublishError::Transient(error.to_string())),
+        }
     }
 
     /// Whether a single node may have recorded a level's decision before its topic accepts appends.

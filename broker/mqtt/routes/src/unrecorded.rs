@@ -4,7 +4,7 @@
 //!
 //! The overflow topic itself is then the evidence. A level gets its own Kafka topic only if the
 //! overflow topic has no publish of the level, so that no subscriber has to read one MQTT topic
-//! from two partitions.
+//! from two partitions. Otherwise only an explicitly created topic takes the level, by a move.
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -16,9 +16,9 @@ use mainstem_broker_mqtt_base::{
     partitions_of,
     scan::{Scan, inspect},
 };
-use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
+use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_log::{LabelFilters, Read};
-use mainstem_metadata::{FeatureLevel, Image, RouteTarget, apply::has_room_for_route};
+use mainstem_metadata::{FeatureLevel, Image, apply::has_room_for_route};
 use mainstem_record::PartitionId;
 use tokio::sync::oneshot;
 
@@ -33,7 +33,7 @@ impl Router {
             && has_room_for_route(image)
             && !image.routes.contains_key(level)
             && match image.topic(level) {
-                Some(own) => self.access(own) != MqttAccess::None,
+                Some(own) => !self.diverts(image, own),
                 None => !self.is_full(image) && self.may_create(image),
             }
     }
@@ -73,7 +73,7 @@ impl Router {
             stays = self.has_overflowed(level).await?;
         }
         if stays {
-            return self.record_route(level, RouteTarget::Overflow).await;
+            return self.record_overflowed(level).await;
         }
         let _turn = self.deciding.lock().await;
         self.decide_level(&self.core.image(), level).await

@@ -154,7 +154,7 @@ impl Publisher {
         mqtt_topic: &str,
         rights: Option<&MqttRights>,
     ) -> Option<Destination> {
-        let stamp = Stamp::of_repeat(&self.core.image(), mqtt_topic)?;
+        let stamp = Stamp::of_repeat(&self.core.image(), id, mqtt_topic)?;
         let (topic, via) = self.router.former_route(id, mqtt_topic)?;
         check_write(rights, mqtt_topic, &topic.name).ok()?;
         Some(self.destination_in(topic, via, Some(id.index), stamp))

@@ -71,13 +71,18 @@ pub(crate) fn may_be_routed(image: &Image, filter: &str) -> bool {
 }
 
 /// Whether a partition may hold publishes for `filter` from `start` on that predate a change of the
-/// route. A session that has received such publishes must not get them again.
+/// route or of the partition count. A session that has received such publishes must not get them again.
 fn has_moved_from(image: &Image, filter: &str, id: PartitionId, start: Offset) -> bool {
-    image.mqtt_routes.with_closures().any(|route| {
-        let mut boundaries = route.removed.iter().chain([&route.added]);
-        overlaps(route.pattern.plain(), filter)
-            && boundaries.any(|boundary| boundary.offset(id) > start)
-    })
+    let table = &image.mqtt_routes;
+    let repartitions = table
+        .repartitions_of(id.topic)
+        .map(|repartition| &repartition.boundary);
+    table
+        .with_closures()
+        .filter(|route| overlaps(route.pattern.plain(), filter))
+        .flat_map(|route| route.removed.iter().chain([&route.added]))
+        .chain(repartitions)
+        .any(|boundary| boundary.offset(id) > start)
 }
 
 /// Finds where a new plain or shared subscription begins, in the log and among the retained

@@ -297,6 +297,7 @@ async fn index_is_built_again_when_a_route_renames_its_records() {
         pattern: RoutePattern::parse("devices/{id}", Some("{id}")).expect("a pattern"),
         topic: id.topic,
         from_now: true,
+        admits_producers: false,
         offsets: Default::default(),
         before: None,
     };

@@ -202,6 +202,7 @@ fn addition(topic: TopicId) -> RouteChange {
         pattern: RoutePattern::parse("t/#", None).expect("a filter"),
         topic,
         from_now: true,
+        admits_producers: false,
         offsets: TopicOffsets::new(),
         before: None,
     }

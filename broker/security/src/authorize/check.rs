@@ -161,9 +161,12 @@ impl Authorizer {
 
         let stored_in = &*self.stored_in(name);
         let access = self.access(stored_in);
-        if matches!(access, Some(MqttAccess::Read | MqttAccess::None))
-            && stored_in != OVERFLOW_TOPIC
-        {
+        let is_closed = if stored_in == OVERFLOW_TOPIC {
+            self.rejects_by_default(topic::split_first_level(name).0)
+        } else {
+            matches!(access, Some(MqttAccess::Read | MqttAccess::None))
+        };
+        if is_closed {
             return Decision::denied("mqtt.access of its Kafka topic does not allow writing");
         }
 
@@ -187,6 +190,14 @@ impl Authorizer {
     /// The Kafka topic that a publish goes to.
     fn stored_in(&self, name: &str) -> String {
         self.0.state.load().routing.stored_in(name).to_owned()
+    }
+
+    /// Whether the publishes of `level` are rejected instead of going to the overflow topic.
+    fn rejects_by_default(&self, level: &str) -> bool {
+        let image = self.0.core.image();
+        image.topic(level).is_some_and(|topic| {
+            mapping::rejects_by_default(&image, topic, &self.0.core.topic_config(topic))
+        })
     }
 
     /// The MQTT access of the Kafka topic `name`. `None` if the topic does not exist.

@@ -175,7 +175,9 @@ impl Routing {
             Placement::Overflow
         } else if mapping::goes_to_overflow(image, level) {
             Placement::Both
-        } else if self.is_full && !was_always_own(image, level) {
+        } else if (self.is_full && !was_always_own(image, level))
+            || image.mqtt_routes.moved_levels().contains_key(level)
+        {
             Placement::Moved
         } else {
             Placement::Own
@@ -262,7 +264,7 @@ impl Routing {
     /// older one.
     pub(super) fn is_only_routed(&self, asked: &str) -> bool {
         self.route_covering(asked)
-            .is_some_and(|route| !route.from_now)
+            .is_some_and(|route| !route.from_now && !route.admits_producers)
     }
 
     /// The topics of `level` that the overflow topic holds or may come to hold, as the filter that
@@ -285,17 +287,26 @@ fn changed_levels(before: &Image, image: &Image) -> Vec<String> {
             .chain(image.topic_by_id(id));
         levels.extend(topics.map(|topic| topic.name.clone()));
     }
-    for item in before.routes.diff(&image.routes) {
-        let (DiffItem::Add(level, _)
-        | DiffItem::Update {
-            new: (level, _), ..
-        }
-        | DiffItem::Remove(level, _)) = item;
-        levels.push(level.clone());
+    levels.extend(changed_keys(&before.routes, &image.routes));
+    if !Arc::ptr_eq(&before.mqtt_routes, &image.mqtt_routes) {
+        let moved = image.mqtt_routes.moved_levels();
+        levels.extend(changed_keys(before.mqtt_routes.moved_levels(), moved));
     }
     levels.sort_unstable();
     levels.dedup();
     levels
+}
+
+fn changed_keys<'m, V: PartialEq>(
+    before: &'m OrdMap<String, V>,
+    after: &'m OrdMap<String, V>,
+) -> impl Iterator<Item = String> + 'm {
+    before.diff(after).map(|item| {
+        let (DiffItem::Add(key, _)
+        | DiffItem::Update { new: (key, _), .. }
+        | DiffItem::Remove(key, _)) = item;
+        key.clone()
+    })
 }
 
 /// Whether the records of a Kafka topic called `name` have that name as the first level. Internal

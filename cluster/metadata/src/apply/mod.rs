@@ -15,6 +15,7 @@ mod gateways;
 mod isr;
 mod mount_points;
 mod mqtt_routes;
+mod repartitions;
 mod reservations;
 mod restore;
 mod seals;
@@ -142,6 +143,7 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
         Command::RegisterGateway { gateway, resume } => gateways::register(image, gateway, *resume),
         Command::RemoveGateway { member } => gateways::remove(image, *member),
         Command::CreateTopic { .. } => topics::create(image, command),
+        Command::CreateOpenTopic { command } => topics::create_open(image, command),
         Command::WithChoices { chosen, command } => topics::with_choices(image, chosen, command),
         Command::RaiseRestoredBases { bases } => Ok(restore::raise_bases(image, bases)),
         Command::DeleteTopic { id } => topics::delete(image, *id),

@@ -8,11 +8,14 @@ use std::sync::Arc;
 
 use mainstem_record::{Offset, TopicId};
 
+use super::{has_room_for_route, repartitions};
 use crate::{
     FeatureLevel,
     command::{Applied, ApplyError},
-    image::Image,
-    mqtt_routes::{Boundary, MqttRoute, RouteChange, TopicOffsets, topics_digest},
+    image::{Image, Route, RouteTarget},
+    mqtt_routes::{
+        Boundary, CLOSURE_TOPIC, MqttRoute, RouteChange, RoutePattern, TopicOffsets, topics_digest,
+    },
 };
 
 /// The maximum number of active MQTT routes.
@@ -32,11 +35,10 @@ pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, 
         return Err(ApplyError::MqttRoutesChanged);
     }
 
+    let version = image.version;
     let begin = |offsets: &TopicOffsets| Boundary {
-        version: image.version,
         offsets: offsets.clone(),
-        is_settled: false,
-        is_fenced: false,
+        ..Boundary::begun_at(version)
     };
     let mut routes: Vec<_> = image.mqtt_routes.with_closures().cloned().collect();
     match change {
@@ -44,15 +46,13 @@ pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, 
             pattern,
             topic,
             from_now,
+            admits_producers,
             offsets,
             before,
             ..
         } => {
             let topic = image.topic_by_id(*topic).ok_or(ApplyError::UnknownTopic)?;
-            if check_room(&routes).is_err() {
-                routes.retain(|route| !is_spent(image, route));
-                check_room(&routes)?;
-            }
+            make_room(image, &mut routes)?;
 
             let place = place_of(image, &routes, *before);
             let route = MqttRoute {
@@ -60,6 +60,7 @@ pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, 
                 topic: topic.name.clone(),
                 partitions: i32::try_from(topic.partitions.len()).unwrap_or(1),
                 from_now: *from_now,
+                admits_producers: *admits_producers,
                 added: begin(offsets),
                 removed: None,
             };
@@ -91,24 +92,75 @@ pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, 
         RouteChange::Settle { boundary, offsets } => {
             let is_open = |last: &Boundary| last.version == *boundary && !last.is_settled;
             let Some(route) = routes.iter_mut().find(|route| is_open(route.last_change())) else {
+                repartitions::settle(image, *boundary, offsets);
                 return Ok(Applied::MqttRoutesAltered { version: *boundary });
             };
-
-            let route = Arc::make_mut(route);
-            let last = route.removed.as_mut().unwrap_or(&mut route.added);
-            last.is_fenced = image.feature_level >= FeatureLevel::V3;
-            for (topic, ends) in offsets {
-                if last.is_fenced || !last.offsets.contains_key(topic) {
-                    last.offsets.insert(*topic, ends.clone());
-                }
-            }
-            last.is_settled = true;
+            settle(Arc::make_mut(route), offsets, image.feature_level);
+        }
+        RouteChange::MoveLevel { topic } => {
+            move_level(image, *topic)?;
+            return Ok(Applied::MqttRoutesAltered { version });
+        }
+        RouteChange::RestoreRepartitions { topic, ends } => {
+            repartitions::restore(image, *topic, ends);
         }
     }
 
     image.mqtt_routes = Arc::new(image.mqtt_routes.changed_to(routes));
-    let version = image.version;
     Ok(Applied::MqttRoutesAltered { version })
+}
+
+/// Settles the last change of `route`.
+fn settle(route: &mut MqttRoute, offsets: &TopicOffsets, level: FeatureLevel) {
+    let last = route.removed.as_mut().unwrap_or(&mut route.added);
+    last.is_fenced = level >= FeatureLevel::V3;
+    for (topic, ends) in offsets {
+        if last.is_fenced || !last.offsets.contains_key(topic) {
+            last.offsets.insert(*topic, ends.clone());
+        }
+    }
+    last.is_settled = true;
+}
+
+/// Applies [`RouteChange::MoveLevel`]. The level's time in the overflow topic becomes a closure
+/// that ends now, so that subscribers read the overflow topic up to the move first.
+pub(super) fn move_level(image: &mut Image, id: TopicId) -> Result<(), ApplyError> {
+    let topic = image.topic_by_id(id).ok_or(ApplyError::UnknownTopic)?;
+    let level = topic.name.clone();
+    match image.routes.get(&level).map(|decision| decision.target) {
+        _ if level == CLOSURE_TOPIC => return Ok(()),
+        Some(RouteTarget::OwnTopic(_)) => return Ok(()),
+        None if !has_room_for_route(image) => return Err(ApplyError::TooManyRoutes),
+        Some(RouteTarget::Overflow) | None => {}
+    }
+
+    // Older closures of the level belong to a deleted topic, and the new closure covers them.
+    let mut routes: Vec<_> = image.mqtt_routes.with_closures().cloned().collect();
+    routes.retain(|route| route.topic != CLOSURE_TOPIC || route.first_level() != level);
+    make_room(image, &mut routes)?;
+
+    let pattern = RoutePattern::parse(&format!("{level}/#"), None);
+    routes.push(Arc::new(MqttRoute {
+        pattern: pattern.map_err(|_| ApplyError::InvalidLevel)?,
+        topic: CLOSURE_TOPIC.to_owned(),
+        partitions: 1,
+        from_now: false,
+        admits_producers: false,
+        added: Boundary {
+            is_settled: true,
+            ..Boundary::begun_at(image.version)
+        },
+        removed: Some(Boundary::begun_at(image.version)),
+    }));
+    image.mqtt_routes = Arc::new(image.mqtt_routes.changed_to(routes));
+
+    let decision = Route {
+        target: RouteTarget::OwnTopic(id),
+        since_version: image.version,
+    };
+    image.reverse_index.add_level(&level, decision.target);
+    image.routes.insert(level, decision);
+    Ok(())
 }
 
 /// Returns the index in `routes` at which a new route precedes the route that `image` has at index
@@ -187,6 +239,15 @@ pub(super) fn topic_deleted(image: &mut Image, id: TopicId, name: &str) {
         route.topic != name || !is_spent(image, route) || awaits_topic(route.last_change())
     });
     image.mqtt_routes = Arc::new(image.mqtt_routes.changed_to(routes));
+}
+
+/// Checks that one more route fits. Drops the spent routes if it would not.
+fn make_room(image: &Image, routes: &mut Vec<Arc<MqttRoute>>) -> Result<(), ApplyError> {
+    if check_room(routes).is_ok() {
+        return Ok(());
+    }
+    routes.retain(|route| !is_spent(image, route));
+    check_room(routes)
 }
 
 fn check_room(routes: &[Arc<MqttRoute>]) -> Result<(), ApplyError> {

@@ -1,6 +1,7 @@
 //! What each command does, and when it is refused; the model of the log that the tests share.
 
 mod cluster;
+mod moves;
 mod mqtt_routes;
 mod placement;
 mod random;
@@ -50,7 +51,11 @@ impl Log {
         if matches!(command, Command::AlterMqttRoutes { .. }) {
             let table = &*self.image.mqtt_routes;
             let list: Vec<_> = table.with_closures().cloned().collect();
-            assert_eq!(*table, crate::mqtt_routes::RouteTable::from(list));
+            let rebuilt = crate::mqtt_routes::RouteTable::from(list);
+            assert_eq!(
+                *table,
+                rebuilt.with_repartitions(table.repartitions().to_vec())
+            );
         }
         applied
     }

@@ -52,6 +52,27 @@ pub(super) fn create(image: &mut Image, command: &Command) -> Result<Applied, Ap
     Ok(created)
 }
 
+/// Applies [`Command::CreateOpenTopic`].
+pub(super) fn create_open(image: &mut Image, command: &Command) -> Result<Applied, ApplyError> {
+    let Command::WithChoices { chosen, command } = command else {
+        return Err(ApplyError::UnknownTopic);
+    };
+    let Command::CreateTopic { id, name, .. } = &**command else {
+        return Err(ApplyError::UnknownTopic);
+    };
+    let decision = image.routes.get(name);
+    if decision.is_none_or(|decision| decision.target != RouteTarget::Overflow) {
+        return with_choices(image, chosen, command);
+    }
+
+    // The topic must not exist if the move fails.
+    let mut next = image.clone();
+    let created = with_choices(&mut next, chosen, command)?;
+    super::mqtt_routes::move_level(&mut next, *id)?;
+    *image = next;
+    Ok(created)
+}
+
 /// Whether a publish's new topic `name` also decides the first level of that name. Once levels
 /// overflow, the proposer must first search the overflow topic, and so decides separately.
 fn is_routed_at_creation(image: &Image, name: &str) -> bool {
@@ -152,10 +173,15 @@ pub(super) fn delete(image: &mut Image, id: TopicId) -> Result<Applied, ApplyErr
     }
 
     // A route decision keeps a level's records in one topic, so the decision is obsolete once the
-    // records are gone.
+    // records are gone. A moved level still has records in the overflow topic, and returns there.
     for level in image.reverse_index.take_levels(id) {
         image.routes.remove(&level);
+        if image.mqtt_routes.moved_levels().contains_key(&level) {
+            // The removal has made room for the decision.
+            let _ = decide_route(image, &level, RouteTarget::Overflow);
+        }
     }
+    super::repartitions::topic_deleted(image, id);
     super::mqtt_routes::topic_deleted(image, topic.id, &topic.name);
     Ok(Applied::TopicDeleted)
 }
@@ -191,6 +217,7 @@ pub(super) fn create_partitions(
 
     let added = first_chains(image, topic, add, leader, first_epoch)?;
     let is_internal = topic.internal;
+    super::repartitions::begin(image, id)?;
     image.topic_index.add_partitions(added.len(), is_internal);
     topic_mut(image, id)?.partitions.append(added);
     Ok(Applied::PartitionsCreated { count: total })

@@ -190,7 +190,8 @@ pub enum Command {
     /// [`Applied::TopicDeleted`].
     DeleteTopic { id: TopicId },
     /// Adds partitions to a topic. A partition that names no replicas is placed on the leader of
-    /// partition 0. Returns [`Applied::PartitionsCreated`].
+    /// partition 0. From level 8, this also begins a
+    /// [`Repartition`](crate::mqtt_routes::Repartition). Returns [`Applied::PartitionsCreated`].
     CreatePartitions {
         topic: TopicId,
         /// The partition count that the proposer saw.
@@ -215,6 +216,10 @@ pub enum Command {
         chosen: BTreeMap<String, String>,
         command: Box<Command>,
     },
+    /// Applies a [`Command::WithChoices`] that creates a topic which is open to MQTT. If the first
+    /// level of the topic's name goes to the overflow topic, also applies
+    /// [`RouteChange::MoveLevel`].
+    CreateOpenTopic { command: Box<Command> },
     /// Has restored partitions without new records continue at these higher offsets, from their next
     /// seal on. Returns [`Applied::BrokerChanged`].
     RaiseRestoredBases { bases: Vec<(PartitionId, Offset)> },
@@ -481,6 +486,8 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
+            Self::CreateOpenTopic { .. } => FeatureLevel::V8,
+            Self::AlterMqttRoutes { change } if change.needs_level_8() => FeatureLevel::V8,
             Self::RecordDowntime { .. } => FeatureLevel::V8,
             Self::RestoreTopic { topic } if topic.needs_level_8() => FeatureLevel::V8,
             Self::SealAndOpen { seals } if seals.iter().any(|seal| seal.stored_ms.is_some()) => {

@@ -6,11 +6,15 @@
 //!
 //! A route into the overflow topic is a *closure*, which records when a first level's Kafka topic
 //! was closed to MQTT. A closure has boundaries, but matches no topic, and is listed only where a
-//! method says so.
+//! method says so. When a first level moves from the overflow topic to a new Kafka topic, the time
+//! before is recorded as a closure too.
+//!
+//! The table also has the [`Repartition`]s, which move MQTT topics within one Kafka topic.
 
 mod index;
 mod order;
 mod pattern;
+mod repartition;
 #[cfg(test)]
 mod tests;
 
@@ -24,6 +28,7 @@ use self::index::FilterTrie;
 pub use self::{
     order::{RestoreStep, covers, restore_order, restore_place, topics_digest},
     pattern::{PATTERN_BYTES_MAX, PATTERN_LEVELS_MAX, PatternError, RoutePattern},
+    repartition::Repartition,
 };
 
 /// The Kafka topic of closures, which no operator's route may have.
@@ -32,7 +37,8 @@ pub const CLOSURE_TOPIC: &str = "mqtt.messages";
 /// An offset for each partition of some topics, by partition index. An absent offset is 0.
 pub type TopicOffsets = BTreeMap<TopicId, Vec<Offset>>;
 
-/// The routes in matching order, with lookup indexes. Only the list of routes is stored.
+/// The routes in matching order, with lookup indexes. Only the list of routes is serialized, so a
+/// snapshot stores the repartitions separately.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(from = "Vec<Arc<MqttRoute>>", into = "Vec<Arc<MqttRoute>>")]
 pub struct RouteTable {
@@ -41,6 +47,9 @@ pub struct RouteTable {
     by_filter: FilterTrie,
     by_topic: OrdMap<String, Vec<Arc<MqttRoute>>>,
     unsettled: Vec<Arc<MqttRoute>>,
+    /// The first closure of each level that has moved out of the overflow topic.
+    moved_levels: OrdMap<String, Arc<MqttRoute>>,
+    repartitions: Vec<Arc<Repartition>>,
     version: u64,
 }
 
@@ -54,8 +63,13 @@ pub struct MqttRoute {
     pub topic: String,
     /// The partition count with which a publish recreates the topic if the topic is missing.
     pub partitions: i32,
-    /// True if matching MQTT topics may have had stored data when the route was added.
+    /// True if matching MQTT topics may have had stored data when the route was added. A closure
+    /// has false if it holds from the start of the overflow topic.
     pub from_now: bool,
+    /// True if a producer's record in another Kafka topic keeps the MQTT topic that it would have
+    /// without this route. Only an import sets this, from feature level 8.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub admits_producers: bool,
     /// The boundary at which the route began. The boundary's version identifies the route.
     pub added: Boundary,
     /// The boundary at which the route ended. `None` while the route is active.
@@ -96,6 +110,9 @@ pub enum RouteChange {
         topic: TopicId,
         /// See [`MqttRoute::from_now`].
         from_now: bool,
+        /// See [`MqttRoute::admits_producers`].
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        admits_producers: bool,
         /// The end offsets of the target topic.
         offsets: TopicOffsets,
         /// The index in [`RouteTable::all`] of the wider route that the new route precedes, from
@@ -144,6 +161,16 @@ pub enum RouteChange {
         /// The version at which the route was added here.
         route: u64,
     },
+    /// Moves the first level of a Kafka topic's name from the overflow topic to that topic, from
+    /// feature level 8. Has no effect if the level has its own topic already.
+    MoveLevel { topic: TopicId },
+    /// Adds the repartitions of a restored topic, which need not exist yet, from feature level 8. Has
+    /// no effect if the topic has repartitions.
+    RestoreRepartitions {
+        topic: TopicId,
+        /// The [`Repartition::ends`] of each, oldest first.
+        ends: Vec<Vec<Offset>>,
+    },
 }
 
 // === impl RouteTable ===
@@ -154,9 +181,46 @@ impl RouteTable {
         self.routes.is_empty() && self.closures.is_empty()
     }
 
-    /// The latest version at which a route or a closure was added or removed; 0 without routes.
+    /// The latest version at which a route or a closure was added or removed, or a topic gained
+    /// partitions; 0 without such changes.
     pub fn version(&self) -> u64 {
-        self.version
+        let newest = self.repartitions.last();
+        let repartitioned = newest.map_or(0, |repartition| repartition.boundary.version);
+        self.version.max(repartitioned)
+    }
+
+    /// The repartitions of all topics, oldest first.
+    pub fn repartitions(&self) -> &[Arc<Repartition>] {
+        &self.repartitions
+    }
+
+    /// The repartitions of one topic, oldest first.
+    pub fn repartitions_of(&self, topic: TopicId) -> impl Iterator<Item = &Repartition> {
+        self.repartitions
+            .iter()
+            .map(|repartition| &**repartition)
+            .filter(move |repartition| repartition.topic == topic)
+    }
+
+    /// The ends of a topic's repartitions, as [`RouteChange::RestoreRepartitions`] takes them.
+    pub fn repartition_ends(&self, topic: TopicId) -> Vec<Vec<Offset>> {
+        self.repartitions_of(topic)
+            .map(|repartition| repartition.ends().to_vec())
+            .filter(|ends| !ends.is_empty())
+            .collect()
+    }
+
+    /// The first levels that have moved out of the overflow topic, each with the closure that
+    /// covers its records there.
+    pub fn moved_levels(&self) -> &OrdMap<String, Arc<MqttRoute>> {
+        &self.moved_levels
+    }
+
+    /// The closure of `level` that has not ended.
+    pub fn active_closure(&self, level: &str) -> Option<&Arc<MqttRoute>> {
+        self.closures
+            .iter()
+            .find(|closure| closure.is_active() && closure.first_level() == level)
     }
 
     /// Returns all routes in order, including removed ones.
@@ -232,15 +296,30 @@ impl RouteTable {
         self.routes.get(self.by_filter.first(mqtt_topic, &accept)?)
     }
 
+    /// Returns this table with other repartitions, which must be ordered by version.
+    pub(crate) fn with_repartitions(&self, repartitions: Vec<Arc<Repartition>>) -> Self {
+        Self {
+            repartitions,
+            ..self.clone()
+        }
+    }
+
     /// Builds the table of `list`. If `list` keeps this table's filters and topics at the same
     /// positions, both tables share the indexes, and only the differences are written.
     pub(crate) fn changed_to(&self, list: Vec<Arc<MqttRoute>>) -> Self {
-        let mut table = Self::default();
+        let mut table = Self {
+            repartitions: self.repartitions.clone(),
+            ..Self::default()
+        };
         for route in list {
             if !route.last_change().is_settled {
                 table.unsettled.push(route.clone());
             }
             table.version = table.version.max(route.last_change().version);
+            if route.is_move() {
+                let level = route.first_level().to_owned();
+                table.moved_levels.insert(level, route.clone());
+            }
             if route.topic == CLOSURE_TOPIC {
                 table.closures.push(route)
             } else {
@@ -310,6 +389,17 @@ impl MqttRoute {
         self.removed.is_none()
     }
 
+    /// Returns the first level of the filter.
+    pub fn first_level(&self) -> &str {
+        let plain = self.pattern.plain();
+        plain.split_once('/').map_or(plain, |(level, _)| level)
+    }
+
+    /// Returns whether this is the closure whose end has moved a level out of the overflow topic.
+    pub fn is_move(&self) -> bool {
+        self.topic == CLOSURE_TOPIC && !self.from_now
+    }
+
     /// Returns the route's removal, or the addition if the route is active.
     pub fn last_change(&self) -> &Boundary {
         self.removed.as_ref().unwrap_or(&self.added)
@@ -327,9 +417,33 @@ impl MqttRoute {
     }
 }
 
+// === impl RouteChange ===
+
+impl RouteChange {
+    /// Returns whether nodes below feature level 8 cannot read the change.
+    pub(crate) fn needs_level_8(&self) -> bool {
+        match self {
+            Self::Add {
+                admits_producers, ..
+            } => *admits_producers,
+            Self::Restore { route, .. } => route.admits_producers,
+            Self::MoveLevel { .. } | Self::RestoreRepartitions { .. } => true,
+            Self::Remove { .. } | Self::Settle { .. } | Self::RestoreRemoval { .. } => false,
+        }
+    }
+}
+
 // === impl Boundary ===
 
 impl Boundary {
+    /// Returns the unsettled boundary of a change at `version`, without offsets.
+    pub(crate) fn begun_at(version: u64) -> Self {
+        Self {
+            version,
+            ..Self::default()
+        }
+    }
+
     /// Returns the boundary's offset in a partition, or 0 for a partition that was empty or was
     /// created later.
     pub fn offset(&self, partition: PartitionId) -> Offset {

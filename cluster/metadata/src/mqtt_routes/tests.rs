@@ -32,6 +32,7 @@ fn route(filter: &str, topic: &str) -> MqttRoute {
         topic: topic.to_owned(),
         partitions: 1,
         from_now: false,
+        admits_producers: false,
         added: boundary(1, &[], true),
         removed: None,
     }

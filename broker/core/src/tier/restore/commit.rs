@@ -4,7 +4,7 @@ use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use mainstem_metadata::{
     Command, FeatureLevel, Hole, Image, ManifestRef, RestoredTopic, TIER_HOLES_MAX, TierRecord,
     Topic,
-    mqtt_routes::{MqttRoute, restore_order, topics_digest},
+    mqtt_routes::{MqttRoute, RouteChange, restore_order, topics_digest},
 };
 use mainstem_record::{Offset, TopicId};
 use mainstem_tier::{Key, Marker, Origin, Recovered, TopicDescription};
@@ -182,6 +182,7 @@ impl Restore {
         self.update(|status| status.topics = present.map(|topic| outcome(topic, false)).collect());
         for topic in plan.topics {
             ids.push(topic.id);
+            self.restore_repartitions(&topic).await?;
             let name = topic.description.name.clone();
             let restored = self.restore_topic(topic, plan.continuation).await;
             restored.map_err(|error| error.of_topic(&name))?;
@@ -251,6 +252,21 @@ impl Restore {
             }
         }
 
+        Ok(())
+    }
+
+    async fn restore_repartitions(&self, topic: &StoredTopic) -> Result<(), RestoreError> {
+        let ends = &topic.details.repartitions;
+        if ends.is_empty() || self.core.image().feature_level < FeatureLevel::V8 {
+            return Ok(());
+        }
+
+        let change = RouteChange::RestoreRepartitions {
+            topic: topic.id,
+            ends: ends.clone(),
+        };
+        let command = Command::AlterMqttRoutes { change };
+        self.core.metadata.propose(command).await?;
         Ok(())
     }
 
@@ -495,6 +511,7 @@ mod tests {
             topic: topic.to_owned(),
             partitions: 1,
             from_now: true,
+            admits_producers: false,
             added: Boundary {
                 version,
                 offsets: [(id, vec![Offset(offset)])].into(),
@@ -519,6 +536,7 @@ mod tests {
             id,
             description,
             details: Details {
+                repartitions: Vec::new(),
                 origin: TopicOrigin::Admin,
                 routes: vec![
                     route("a/x", "b", 1, offsets[0]),

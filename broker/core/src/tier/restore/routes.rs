@@ -96,6 +96,7 @@ mod tests {
             topic: "t".to_owned(),
             partitions: 1,
             from_now: false,
+            admits_producers: false,
             added: boundary(added),
             removed: removed.map(boundary),
         }

@@ -34,6 +34,7 @@ fn add_route(fixture: &mut Fixture, filter: &str, topic: &str) {
         topic: topic.to_owned(),
         partitions: 1,
         from_now: false,
+        admits_producers: false,
         added: Boundary::default(),
         removed: None,
     };

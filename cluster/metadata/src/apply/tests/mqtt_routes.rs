@@ -29,6 +29,7 @@ fn add(log: &mut Log, expected: u64) -> Result<Applied, ApplyError> {
         pattern: RoutePattern::parse("a/{b}", Some("{b}")).expect("valid"),
         topic: partition(1, 0).topic,
         from_now: false,
+        admits_producers: false,
         offsets: TopicOffsets::new(),
         before: None,
     };
@@ -106,6 +107,7 @@ fn a_restore_puts_narrower_routes_in_front_and_keeps_their_ages() {
         topic: "t".to_owned(),
         partitions: 1,
         from_now: true,
+        admits_producers: false,
         added: at(added),
         removed: removed.map(at),
     };
@@ -164,6 +166,7 @@ fn a_restored_route_is_rejected_if_a_topic_was_created_since_its_check() {
             topic: "fleet".to_owned(),
             partitions: 1,
             from_now: true,
+            admits_producers: false,
             added: Boundary::default(),
             removed: None,
         }),
@@ -188,6 +191,7 @@ fn a_restored_route_outlives_another_topic_with_the_name_of_its_own() {
                 topic: log.image.topic_by_id(id).expect("a topic").name.clone(),
                 partitions: 1,
                 from_now: true,
+                admits_producers: false,
                 added: Boundary::default(),
                 removed: Some(Boundary {
                     offsets,

@@ -100,6 +100,7 @@ mod tests {
             topic: "t".to_owned(),
             partitions: 1,
             from_now: true,
+            admits_producers: false,
             added: Boundary {
                 is_settled,
                 ..Boundary::default()

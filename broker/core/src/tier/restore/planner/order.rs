@@ -217,6 +217,7 @@ mod tests {
             topic: topic.to_owned(),
             partitions: 1,
             from_now: true,
+            admits_producers: false,
             added: boundary(added),
             removed: removed.map(boundary),
         }

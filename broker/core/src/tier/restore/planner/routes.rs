@@ -201,6 +201,7 @@ mod tests {
             topic: "fleet".to_owned(),
             partitions: 1,
             from_now: true,
+            admits_producers: false,
             added: Boundary {
                 offsets: offsets.collect(),
                 ..Boundary::default()
