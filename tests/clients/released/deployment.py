@@ -152,6 +152,12 @@ class Deployment:
         assert done.returncode == code, f"{done.args}: exit code {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout
 
+    def back_up_to_file(self, file: Path) -> None:
+        """The binary may be a release before 0.8.0, which lacks the flag."""
+        flag = "--without-records"
+        flags = [flag] if flag in run("backup", "--help").stdout else []
+        self.command("backup", file, *flags)
+
     def resume_links(self, links: Sequence[Link]) -> None:
         """Gives each paused link the present address of its own cluster, and resumes the link."""
         for link in links:

@@ -112,6 +112,7 @@ user retire pump-2
 mqtt rebalance --dry-run
 mqtt rebalance
 cluster config mainstem.log.level=info
+cert list --revoked
 """.strip().splitlines()
 SETUP = """version = 1
 
@@ -131,8 +132,8 @@ FILES = {
 }
 # These commands read files, and call no node.
 LOCAL = ("backup list", "backup verify", "log ")
-# The exit codes other than 0. The node has no schedule of backups, and `diff` finds changes.
-CODES = {"backup status": 1, "diff {directory}/setup.toml": 3}
+# The exit codes other than 0. The node has no schedule of backups, a file has no records, and `diff` finds changes.
+CODES = {"backup status": 1, "backup {directory}/cluster.backup": 3, "diff {directory}/setup.toml": 3}
 # These commands print the records themselves, so another line would be taken for a record.
 RECORDS = ("topic consume", "topic search")
 SETTINGS = metrics.SETTINGS | write_level_2.SETTINGS | write_level_2.SECURITY | {"mqtt.emqx.topics": "true"}

@@ -19,7 +19,7 @@ from harness.kafka_clients import CODECS
 from harness.records import Message, Record, kafka_topic_of
 from harness.wait import until
 
-from . import LIMIT_S, wire, write_level_2, write_level_3, write_level_4, write_level_5, write_level_6
+from . import LIMIT_S, wire, write_level_2, write_level_3, write_level_4, write_level_5, write_level_6, write_level_7
 from .contents import NEVER_S, Commit, Contents, LastBatch, Session, Topic, has_snapshot, message_row, pack, record_row
 from .deployment import Deployment, json_lines
 
@@ -323,6 +323,8 @@ def write_fixture(archive: Path, kind: Kind, level: int) -> None:
         settings = settings | write_level_5.SETTINGS
     if level >= 6 and kind.snapshot:
         settings = settings | write_level_6.SECURITY
+    if level >= 7 and kind.nodes > 1:
+        settings = settings | write_level_7.SETTINGS
     contents = Contents(kind.nodes, killed, settings)
     with (
         tempfile.TemporaryDirectory() as scratch,
@@ -368,4 +370,6 @@ def write_fixture(archive: Path, kind: Kind, level: int) -> None:
             deployment.stop()
         for node in deployment.nodes:
             node.verify()
+            if level >= 7 and kind.nodes > 1:
+                assert write_level_7.RECORDED in node.log_path.read_text()
         pack(archive, Path(scratch), contents)

@@ -73,7 +73,7 @@ class Writer:
                 contents.rules[route] = json.loads(deployment.nodes[0].get(route)[2])
 
     def back_up(self) -> None:
-        self.deployment.command("backup", self.deployment.directory / BACKUP)
+        self.deployment.back_up_to_file(self.deployment.directory / BACKUP)
 
     def transaction(self, name: str, topic: str, state: str, *offsets: Commit, count: int = 2) -> None:
         number = len(self.contents.transactions)

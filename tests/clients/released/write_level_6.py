@@ -45,7 +45,7 @@ VECTOR_ID_BYTES = 16
 def security_of(deployment: Deployment) -> dict[str, Any]:
     """The security state in a new backup. Nothing else lists the recorded certificates."""
     file = deployment.directory / "security.backup"
-    deployment.command("backup", file)
+    deployment.back_up_to_file(file)
     *_, catalog, _checksum = file.read_text().splitlines()
     file.unlink()
     return dict(json.loads(catalog)["catalog"]["security"])

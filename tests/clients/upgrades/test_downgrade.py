@@ -130,6 +130,8 @@ class Clients:
         ("261a0db0", 3, False),
         ("f1abdd5b", 1, True),
         ("f1abdd5b", 3, False),
+        ("245dbc21", 1, True),
+        ("245dbc21", 3, False),
     ],
     indirect=["released"],
 )
@@ -275,7 +277,7 @@ def test_the_release_reads_packs_with_a_seekable_dictionary(request, released, m
 def test_a_feature_above_the_held_level_says_what_to_change(make_broker, tmp_path):
     source, target = (make_broker(f"held-{name}", HELD) for name in ("source", "target"))
     file = tmp_path / "backup"
-    ask(source, "backup", file)
+    ask(source, "backup", file, "--without-records")
     message = rejection(target, "restore", file)
     assert "needs feature level 3" in message and "mainstem.feature.level.max" in message
     until(lambda: "holds the feature level back" in target.log_path.read_text(), "the warning at the start")
@@ -288,7 +290,7 @@ def test_a_backup_is_restored_at_its_own_level_or_a_higher_one(make_broker, tmp_
     nodes = {"level-3": make_broker("backup-level-3", held), "latest": make_broker("backup-latest")}
     for name, node in nodes.items():
         tier.create_topic(node, "orders", config={})
-        ask(node, "backup", tmp_path / name)
+        ask(node, "backup", tmp_path / name, "--without-records")
         node.stop()
     # Release 0.3.0 rejects a catalog with a field that it does not know.
     assert '"feature_level"' not in (tmp_path / "level-3").read_text()

@@ -39,6 +39,7 @@ from released.write_data import KINDS, WRITTEN_AT_S, future_clock
 from released.write_level_4 import CLOCK_STEP_S
 from released.write_level_5 import STREAM
 from released.write_level_6 import ALARM_CLOCKS, EMPTY_MESSAGE_DELAY_S, TRICKLE, security_of
+from released.write_level_7 import RECORDED
 
 # No node is fenced, and no replica leaves the ISR, just because the machine is busy.
 PATIENT = {"broker.session.timeout.ms": "30000", "replica.stall.max.ms": "30000"}
@@ -54,7 +55,7 @@ CASES += [
     if path.name == "one-node-killed.tar.xz"
 ]
 # The nodes stopped at once, and the last one had no replicas left to store the end of its client's connection.
-UNSTORED_END = {FIXTURES / release / "three-nodes-stopped.tar.xz" for release in ("47fa2cc3", "261a0db0", "f1abdd5b")}
+UNSTORED_END = {FIXTURES / release / "three-nodes-stopped.tar.xz" for release, level in LEVELS.items() if level >= 4}
 
 
 def test_every_release_has_its_fixtures():
@@ -78,6 +79,7 @@ def test_released_data_is_served_and_takes_new_writes(archive, rebooted, tmp_pat
         deployment.wait_in_sync()
 
         check_metadata(deployment, contents)
+        check_mount_points(deployment)
         check_records(deployment, contents)
         check_groups(deployment, contents)
         check_retained(deployment, contents)
@@ -697,6 +699,15 @@ def end_hidden_gap(deployment, contents):
         assert deployment.values(TRICKLE) == [*contents.trickle, "new"]
         [[_, end]] = deployment.watermarks(TRICKLE, 1)
         assert end > count + 1
+
+
+# === what feature level 7 added ===
+
+
+def check_mount_points(deployment):
+    """A node that finds its mount points in the metadata does not record them again."""
+    for node in deployment.nodes:
+        assert RECORDED not in node.log_path.read_text()
 
 
 # === new writes ===
