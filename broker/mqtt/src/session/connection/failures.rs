@@ -33,7 +33,13 @@ impl Session {
             // The rejection closes the connection, so no later publish succeeds.
             self.counters.failures.exhaust();
         }
-        let cause = cause_of(rejection);
+        let is_closed = rejection == Rejection::NotAuthorized
+            && self.connections.router.is_rejected_by_access(topic);
+        let cause = if is_closed {
+            "it was denied: the config mqtt.access of its Kafka topic does not allow writing"
+        } else {
+            cause_of(rejection)
+        };
         self.note_failure(topic, cause);
         self.trace_failure(rejection.label(), cause, |traced| {
             traced.field("topic", topic);
