@@ -3068,7 +3068,7 @@ components:
     SetAsideTopic:
       description: >-
         `topic` is the local MQTT topic. For a Kafka link it is the topic, and a slash and the key if the records have
-        one. `reason` says why the remote rejected the first message.
+        one. `reason` says why the destination rejected the first message.
       type: object
       required: [topic, messages, reason]
       properties: {topic: {type: string}, messages: {type: integer}, reason: {type: string}}
