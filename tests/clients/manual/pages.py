@@ -240,7 +240,7 @@ PAGES = {
         exempt={"make run": BUILD},
         prints=[r"^kitchen/temp 21\.5$", "^sensors/attic/temp 14$", "^mainstem_uptime_seconds"],
     ),
-    "docs/concepts/durability.md": Page(given="serve\nmainstem topic create orders"),
+    "docs/concepts/durability.md": Page(given="serve\nmainstem topic create metrics"),
     "docs/concepts/sessions.md": Page(
         given="serve\nmosquitto_pub -q 1 -t sensors/hall/temp -m 19",
         edits={"mosquitto_sub -v -t '$replay": "follow temp mosquitto_sub -v -t '$replay"},
