@@ -1,4 +1,5 @@
-//! Scales down the default journal size and free-space reserve on a small disk.
+//! The settings that depend on the disk: the default journal size and free-space reserve on a small
+//! disk, and the effect of the disk share.
 
 use crate::node::Config;
 
@@ -8,6 +9,13 @@ const JOURNALS_PART: u64 = 32;
 const RESERVE_PART: u64 = 16;
 
 impl Config {
+    /// Whether the disk share deletes acknowledged records, which it does only if the operator has
+    /// set its percentage.
+    pub fn disk_share_deletes_acknowledged(&self) -> bool {
+        self.configured_value_of("mqtt.created.topics.disk.percent")
+            .is_some()
+    }
+
     /// Lowers the journal size and the reserve to suit a disk of `disk_bytes`. Explicitly set keys
     /// are unchanged.
     pub fn fit_to_disk(&mut self, disk_bytes: u64) {

@@ -52,5 +52,11 @@ pub(super) fn of_node(node: &Started) -> BTreeSet<Advisory> {
                 .to_owned(),
         });
     }
+
+    let held = node.core.describe_held_topics();
+    found.extend(held.into_iter().map(|text| Advisory {
+        severity: Severity::Degraded,
+        text,
+    }));
     found
 }

@@ -169,6 +169,10 @@ pub struct Broker {
     pub attributes: BrokerAttributes,
     #[serde(default, skip_serializing_if = "DiskState::is_default")]
     pub disk: DiskState,
+    /// The topics whose publishers must wait because this broker's disk is nearly full. A restart
+    /// clears them. From feature level 8.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub held_topics: BTreeSet<TopicId>,
     /// The reason why the controller has sidelined the node. A restart clears it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sideline: Option<Sideline>,

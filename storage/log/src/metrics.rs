@@ -2,7 +2,11 @@
 //! record.
 
 use mainstem_env::metric;
-use prometheus::{Histogram, IntCounter, IntGauge, IntGaugeVec, Registry};
+use prometheus::{
+    Histogram, IntCounter, IntGauge, IntGaugeVec, Opts, Registry,
+    core::{Collector, Desc},
+    proto::MetricFamily,
+};
 
 /// The bucket bounds of the sync histograms, in seconds.
 const SECONDS: [f64; 14] = [
@@ -27,8 +31,7 @@ pub(crate) struct Metrics {
     pub(crate) read_bytes_cache: IntCounter,
     pub(crate) read_bytes_file: IntCounter,
     pub(crate) shard_failed: IntGauge,
-    /// 1 while appends are rejected for lack of space.
-    pub(crate) out_of_space: IntGauge,
+    pub(crate) out_of_space: OutOfSpace,
     pub(crate) rejected_no_space: IntCounter,
     /// The number of segments that are known to be missing or corrupt.
     pub(crate) damaged_segments: IntGauge,
@@ -48,6 +51,53 @@ pub(crate) struct LabelMetrics {
     pub(crate) unpacked_records: IntCounter,
     pub(crate) unindexed_segments: IntGauge,
     pub(crate) cache_bytes: IntGaugeVec,
+}
+
+/// The gauge of rejected appends: a series without labels for the whole disk, and a series for each
+/// topic that is held before the disk is full.
+#[derive(Clone, Debug)]
+pub(crate) struct OutOfSpace {
+    pub(crate) disk: IntGauge,
+    topics: IntGaugeVec,
+}
+
+// === impl OutOfSpace ===
+
+impl OutOfSpace {
+    fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
+        let options = Opts::new(
+            "mainstem_log_out_of_space",
+            "1 while appends are rejected because of low disk space. A series with the label \
+             `topic` exists while that topic's publishers wait because it exceeds the disk share",
+        );
+        let gauge = Self {
+            disk: IntGauge::with_opts(options.clone())?,
+            topics: IntGaugeVec::new(options, &["topic"])?,
+        };
+
+        registry.register(Box::new(gauge.clone()))?;
+        Ok(gauge)
+    }
+
+    pub(crate) fn show_topics(&self, names: &[String]) {
+        self.topics.reset();
+        for name in names {
+            self.topics.with_label_values(&[name.as_str()]).set(1);
+        }
+    }
+}
+
+impl Collector for OutOfSpace {
+    fn desc(&self) -> Vec<&Desc> {
+        self.disk.desc()
+    }
+
+    /// The registry merges the two families, which have the same name.
+    fn collect(&self) -> Vec<MetricFamily> {
+        let mut families = self.disk.collect();
+        families.extend(self.topics.collect());
+        families
+    }
 }
 
 // === impl Metrics ===
@@ -123,9 +173,7 @@ impl Metrics {
             shard_failed: metric!(registry, IntGauge "mainstem_log_shard_failed",
                 "Failed I/O shards, which no longer acknowledge appends"
             )?,
-            out_of_space: metric!(registry, IntGauge "mainstem_log_out_of_space",
-                "1 while appends are rejected because of low disk space"
-            )?,
+            out_of_space: OutOfSpace::register(registry)?,
             rejected_no_space: rejected.with_label_values(&["no_space"]),
             damaged_segments: metric!(registry, IntGauge "mainstem_log_damaged_segments",
                 "Segments known to be missing, unreadable, truncated or corrupt"

@@ -44,6 +44,8 @@ fn named_topic<'a>(before: &str, word: &'a str, after: &[&str], image: &Image) -
                 || after.starts_with(&["was", "deleted;"]);
             is_name.then_some(bare)
         }
+        // As in the command `topic alter orders`.
+        "alter" => image.topics.contains_key(bare).then_some(bare),
         _ => None,
     }
 }
@@ -73,6 +75,7 @@ mod tests {
                 "topic _x. and topic .y",
                 "topic (hidden) and topic (hidden)",
             ),
+            ("`topic alter ward a=1`", "`topic alter (hidden) a=1`"),
             ("topic gone: failed", "topic (hidden): failed"),
             ("topic gone was deleted; a", "topic (hidden) was deleted; a"),
             ("topic gone was deleted a", "topic (hidden) was deleted a"),

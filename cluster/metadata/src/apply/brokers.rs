@@ -1,7 +1,10 @@
 //! Applies the commands that change a broker's incarnation (R1-R5), change its session (R19-R21) or
 //! declare the broker lost (R38).
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use mainstem_record::{
     BrokerId, Incarnation, Member, Offset, PartitionId, SegmentId, TopicId, UNCLEAN_GAP,
@@ -112,6 +115,7 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
                 .filter(|broker| broker.directory_id == *directory_id)
                 .and_then(|broker| broker.disk.free_percent),
         },
+        held_topics: BTreeSet::new(),
         sideline: None,
     };
     image.brokers.insert(*id, broker);
@@ -383,6 +387,19 @@ pub(super) fn set_disk(
 ) -> Result<Applied, ApplyError> {
     check_incarnation(image, member)?;
     set_broker(image, member.broker, |broker| broker.disk = disk);
+    Ok(Applied::BrokerChanged)
+}
+
+/// Applies [`Command::SetHeldTopics`].
+pub(super) fn set_held_topics(
+    image: &mut Image,
+    member: Member,
+    topics: &BTreeSet<TopicId>,
+) -> Result<Applied, ApplyError> {
+    check_incarnation(image, member)?;
+    set_broker(image, member.broker, |broker| {
+        broker.held_topics.clone_from(topics);
+    });
     Ok(Applied::BrokerChanged)
 }
 

@@ -74,6 +74,7 @@ pub(super) fn register(
         removed: false,
         attributes: Default::default(),
         disk: Default::default(),
+        held_topics: Default::default(),
         sideline: None,
     };
     image.brokers.insert(id, entry);

@@ -119,6 +119,9 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
             Ok(mount_points::add_heard(image, *node, templates))
         }
         Command::SetDiskState { member, disk } => brokers::set_disk(image, *member, *disk),
+        Command::SetHeldTopics { member, topics } => {
+            brokers::set_held_topics(image, *member, topics)
+        }
         Command::SetSideline { member, sideline } => {
             brokers::set_sideline(image, *member, sideline.clone())
         }

@@ -125,6 +125,12 @@ pub enum Command {
     },
     /// Replaces the state of a broker's disk. Returns [`Applied::BrokerChanged`].
     SetDiskState { member: Member, disk: DiskState },
+    /// Replaces the topics whose publishers must wait because a broker's disk is nearly full.
+    /// Returns [`Applied::BrokerChanged`].
+    SetHeldTopics {
+        member: Member,
+        topics: BTreeSet<TopicId>,
+    },
     /// Removes a broker that has lost records of an open segment from the segment's ISR and ELR
     /// (R49). Nothing changes if the segment is not open. Returns [`Applied::BrokerChanged`].
     ReportLoss {
@@ -498,6 +504,7 @@ impl Command {
             {
                 FeatureLevel::V8
             }
+            Self::SetHeldTopics { .. } => FeatureLevel::V8,
             Self::SetMountPoints { .. } | Self::AddHeardMountPoints { .. } => FeatureLevel::V7,
             Self::MarkSparkplugMetrics { .. } | Self::AlterRevocations { .. } => FeatureLevel::V6,
             Self::AlterSchema(change) if change.needs_level_6() => FeatureLevel::V6,

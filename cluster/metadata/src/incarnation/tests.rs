@@ -74,6 +74,7 @@ fn registered(incarnation: u64) -> Broker {
         removed: false,
         attributes: Default::default(),
         disk: Default::default(),
+        held_topics: Default::default(),
         sideline: None,
         request: request(incarnation),
     }

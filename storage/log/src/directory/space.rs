@@ -41,6 +41,8 @@ pub(crate) struct SpaceAlarm {
     state: Mutex<AlarmState>,
     /// Wakes all waiters at each check that finds space scarce.
     scarce: Notify,
+    /// Notified when the appended bytes reach [`AlarmState::awaited`].
+    grown: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -54,6 +56,10 @@ struct AlarmState {
     taken: u64,
     /// The bytes reserved by shard turns that have not ended.
     in_flight: u64,
+    /// The bytes that all shards have appended since the start.
+    appended: u64,
+    /// The lowest value of `appended` that a task waits for.
+    awaited: Option<u64>,
     /// True if a warning was logged and the recovery has not been logged yet.
     warned: bool,
     warned_at: Option<Duration>,
@@ -119,6 +125,11 @@ impl SpaceGuard {
         self.free >= limit
     }
 
+    /// Returns true if more than `bytes` are free.
+    pub(crate) fn has_more_than(&self, bytes: u64) -> bool {
+        self.free > bytes
+    }
+
     /// Counts an append of about `bytes`.
     pub(crate) fn take(&mut self, bytes: u64) {
         self.free = self.free.saturating_sub(bytes);
@@ -145,12 +156,32 @@ impl SpaceAlarm {
             gauge,
             state: Mutex::default(),
             scarce: Notify::new(),
+            grown: Notify::new(),
         }
     }
 
     /// Waits for the next check that finds space scarce.
     pub(crate) async fn wait_until_scarce(&self) {
         self.scarce.notified().await;
+    }
+
+    pub(crate) fn appended_bytes(&self) -> u64 {
+        self.state.lock().appended
+    }
+
+    /// Waits until [`SpaceAlarm::appended_bytes`] has reached `total`.
+    pub(crate) async fn wait_until_appended(&self, total: u64) {
+        loop {
+            let grown = self.grown.notified();
+            {
+                let mut state = self.state.lock();
+                if state.appended >= total {
+                    return;
+                }
+                state.awaited = Some(state.awaited.map_or(total, |other| other.min(total)));
+            }
+            grown.await;
+        }
     }
 
     /// Reserves `bytes` for a turn. Returns the free bytes, and whether the space is low. Queries
@@ -189,6 +220,12 @@ impl SpaceAlarm {
         let mut state = self.state.lock();
         state.in_flight -= reserved;
         state.taken = state.taken - reserved + taken;
+
+        state.appended += taken;
+        if state.awaited.is_some_and(|total| state.appended >= total) {
+            state.awaited = None;
+            self.grown.notify_waiters();
+        }
     }
 
     fn look(&self, env: &Env) -> Option<u64> {

@@ -161,7 +161,7 @@ impl Log {
         let pool = Pool::new(env.clone(), options.open_files_max.div_ceil(2));
         fs.reclaim_from(&files, &pool);
 
-        let alarm = SpaceAlarm::new(&options, metrics.out_of_space.clone());
+        let alarm = SpaceAlarm::new(&options, metrics.out_of_space.disk.clone());
         let tools = Tools {
             alarm: Arc::new(alarm),
             damages: Arc::new(Damages::new(metrics.damaged_segments.clone())),
@@ -473,6 +473,22 @@ impl Log {
     /// free. The log checks while appends arrive or are rejected.
     pub async fn wait_until_space_is_scarce(&self) {
         self.inner.tools.alarm.wait_until_scarce().await;
+    }
+
+    /// Returns the approximate bytes that leaders and followers have appended since the start.
+    pub fn appended_bytes(&self) -> u64 {
+        self.inner.tools.alarm.appended_bytes()
+    }
+
+    /// Waits until [`Log::appended_bytes`] has reached `total`.
+    pub async fn wait_until_appended(&self, total: u64) {
+        self.inner.tools.alarm.wait_until_appended(total).await;
+    }
+
+    /// Names in `mainstem_log_out_of_space` the topics whose appends are rejected before the disk is
+    /// full.
+    pub fn show_held_topics(&self, names: &[String]) {
+        self.inner.tools.metrics.out_of_space.show_topics(names);
     }
 
     /// Writes the [`crate::Ack::Deferrable`] appends that wait, and lets later ones wait for the next

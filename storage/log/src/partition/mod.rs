@@ -32,7 +32,10 @@ mod tiered;
 mod time;
 pub(crate) mod transactions;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use mainstem_env::{BoxFuture, Env};
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, ProducerId, SegmentId, TimestampMs};
@@ -215,6 +218,14 @@ impl Partition {
     ) -> Result<AppendTicket, AppendError> {
         let PartitionInner { inbox, shared, .. } = &*self.inner;
         inbox.append(shared, append, chain).await
+    }
+
+    /// Rejects the appends of clients with [`AppendError::NoSpace`] unless more than `bytes` are
+    /// free. 0 ends the restriction, and `u64::MAX` rejects them all. A leader's batches and the
+    /// broker's own records, such as transaction markers, are not affected.
+    pub fn require_free_bytes(&self, bytes: u64) {
+        let required = &self.inner.shared.required_free_bytes;
+        required.store(bytes, Ordering::Relaxed);
     }
 
     /// Reads whole batches of one segment: from memory on the calling task if possible, otherwise

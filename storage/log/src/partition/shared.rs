@@ -65,6 +65,8 @@ pub(crate) struct SharedPartition {
     pub(crate) needs_producer_state: AtomicBool,
     /// See [`crate::Partition::set_tiered`].
     pub(crate) is_tiered: AtomicBool,
+    /// See [`crate::Partition::require_free_bytes`].
+    pub(crate) required_free_bytes: AtomicU64,
     pub(crate) pause: Pause,
     /// The number of truncations so far.
     pub(crate) cuts: AtomicU64,
@@ -125,6 +127,7 @@ impl SharedPartition {
             hw_update_queued: AtomicBool::new(false),
             needs_producer_state: AtomicBool::new(false),
             is_tiered: AtomicBool::new(false),
+            required_free_bytes: AtomicU64::new(0),
             pause: Pause::default(),
             cuts: AtomicU64::new(0),
             replaced: AtomicU64::new(0),

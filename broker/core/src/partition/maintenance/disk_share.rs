@@ -3,10 +3,15 @@
 //! The disk share is the only policy that deletes records before a topic's own retention does. So
 //! the share yields to an operator's settings, and reports each deletion. The largest topics lose
 //! their oldest records, so a busy topic costs a quiet topic nothing, and no topic loses its newest
-//! records. Within a topic, the records of QoS 0 go first.
+//! records.
+//!
+//! By default, the share removes only records of QoS 0, and local copies of tiered segments. A topic
+//! that stays too large is left to [`super::flood`]. If the operator has set the percentage, the
+//! other records are deleted once no record of QoS 0 is left.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mainstem_config::Config;
 use mainstem_env::metric;
 use mainstem_log::Partition;
 use mainstem_metadata::{Topic, TopicOrigin};
@@ -49,13 +54,18 @@ pub(super) struct ShareTrim {
     pub(super) excess: u64,
 }
 
+/// Returns the size of the share, in bytes, on a disk of `disk_bytes`.
+pub(super) fn budget(config: &Config, disk_bytes: u64) -> u64 {
+    disk_bytes / 100 * u64::from(config.mqtt.created_topics_disk_percent)
+}
+
 fn size_of_all(partitions: &[Partition]) -> u64 {
     partitions.iter().map(Partition::size_bytes).sum()
 }
 
 /// Returns the largest size to which topics of these `sizes` can be cut so that all fit into
 /// `budget` together.
-fn size_limit(mut sizes: Vec<u64>, mut budget: u64) -> u64 {
+pub(super) fn size_limit(mut sizes: Vec<u64>, mut budget: u64) -> u64 {
     sizes.sort_unstable();
     let mut left = sizes.len() as u64;
     for size in sizes {
@@ -181,7 +191,8 @@ impl DiskShare {
         })
     }
 
-    /// Cuts the largest topics down to a common size, at which all topics fit into the share.
+    /// Cuts the largest topics down to a common size, at which all topics fit into the share, as far
+    /// as the share may remove their records.
     ///
     /// A tiered topic loses no record, because a local segment is dropped only after the upload.
     /// Such segments count as freed at once, so an outage of the store costs the other topics
@@ -195,8 +206,8 @@ impl DiskShare {
         else {
             return;
         };
-        let budget =
-            space.total / 100 * u64::from(maintenance.node.config.mqtt.created_topics_disk_percent);
+        let config = &maintenance.node.config;
+        let budget = budget(config, space.total);
 
         let mut topics: BTreeMap<TopicId, Vec<Partition>> = BTreeMap::new();
         let is_member = |topic: &Topic| shared_percent(&maintenance.partitions, topic).is_some();
@@ -209,13 +220,21 @@ impl DiskShare {
         self.thinned.lock().retain(|id, _| topics.contains_key(id));
 
         let sizes: Vec<u64> = topics.values().map(|led| size_of_all(led)).collect();
-        let limit = size_limit(sizes.clone(), budget);
-        let target = limit - limit / HEADROOM_PART;
+        let common_limit = size_limit(sizes.clone(), budget);
         for ((id, partitions), size) in topics.iter().zip(sizes) {
+            // A replica also counts the partitions that others lead, and its disk may be smaller.
+            // So a held topic shrinks at each check, until the hold ends.
+            let limit =
+                if maintenance.floods.is_held(*id) && !config.disk_share_deletes_acknowledged() {
+                    common_limit.min(size.saturating_sub(1))
+                } else {
+                    common_limit
+                };
             if size <= limit {
                 continue;
             }
 
+            let target = limit - limit / HEADROOM_PART;
             let (left, spared) = self.thin(maintenance, *id, partitions, target).await;
             if left <= limit {
                 continue;
@@ -272,11 +291,16 @@ impl DiskShare {
         }
     }
 
-    /// Frees all but about `kept` bytes of a partition.
+    /// Frees all but about `kept` bytes of a partition, if its topic is tiered or the share may delete
+    /// acknowledged records.
     async fn shrink(&self, maintenance: &Maintenance, partition: &Partition, kept: u64) {
+        let is_tiered = is_tiered_member(maintenance, partition) == Some(true);
+        if !is_tiered && !maintenance.node.config.disk_share_deletes_acknowledged() {
+            return;
+        }
+
         let chain = spans::of_log(partition.segments());
         let (mut count, mut excess) = whole_spans(&chain, kept);
-        let is_tiered = is_tiered_member(maintenance, partition) == Some(true);
         let mut trimmed = if excess > 0 { chain.get(count) } else { None };
 
         // A trim writes the rest of the segment before freeing any space. Half of the room is left

@@ -6,6 +6,7 @@
 
 mod cleaner;
 pub mod disk_share;
+pub(crate) mod flood;
 mod growth;
 mod metrics;
 mod outgrown;
@@ -30,6 +31,7 @@ use mainstem_record::{Offset, PartitionId};
 use self::{
     cleaner::Cleaner,
     disk_share::DiskShare,
+    flood::Floods,
     metrics::{CleanerMetrics, RepackMetrics},
     repack::Repacker,
 };
@@ -58,6 +60,7 @@ pub(crate) struct Maintenance {
     compaction_hold: ReaderHold,
     /// Held during a trim, a repack or a thinning, because the disk share thins beside the cleaner.
     rewriting: tokio::sync::Mutex<()>,
+    floods: Floods,
 }
 
 /// Starts retention and compaction, which run until the node stops.
@@ -71,6 +74,7 @@ pub fn start(core: &Arc<Core>) -> Result<(), prometheus::Error> {
         share.clone(),
     );
     node.spawn("retention", keep_retention(maintenance.clone(), share));
+    flood::start(maintenance);
     node.spawn("segment age", roll_by_age(maintenance.clone()));
     let repacker = Repacker::new(maintenance, RepackMetrics::register(&node.registry)?);
     node.spawn("cleaner", cleaner.run(repacker));
@@ -93,6 +97,7 @@ impl Maintenance {
         Self {
             compaction_hold: ReaderHold::new(&node.env),
             rewriting: tokio::sync::Mutex::default(),
+            floods: Floods::default(),
             node,
             partitions,
             tiering,
@@ -199,10 +204,21 @@ async fn keep_retention(maintenance: Arc<Maintenance>, share: Arc<DiskShare>) {
     loop {
         let pause = SHARE_CHECK_INTERVAL.min(due.saturating_sub(node.env.now()));
         let pause = node.sleep_unless_stopped(pause);
-        if !maintenance.hurry_if_space_is_scarce(pause).await {
-            return;
-        }
+        let are_sizes_due = tokio::select! {
+            biased;
+            goes_on = maintenance.hurry_if_space_is_scarce(pause) => {
+                if !goes_on {
+                    return;
+                }
+                false
+            }
+            () = maintenance.floods.sizes_due.notified() => true,
+        };
+
         if node.env.now() < due {
+            if are_sizes_due {
+                maintenance.apply_size_limits().await;
+            }
             share.enforce(&maintenance).await;
             continue;
         }

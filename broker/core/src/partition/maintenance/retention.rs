@@ -5,7 +5,7 @@
 //! moved.
 
 use mainstem_log::Partition;
-use mainstem_metadata::{ApplyError, Command, PartitionRecord, ProposeError};
+use mainstem_metadata::{ApplyError, Command, PartitionRecord, ProposeError, Topic};
 use mainstem_record::{Offset, SegmentId};
 
 use super::{
@@ -29,7 +29,25 @@ pub(super) enum DeleteError {
 impl Maintenance {
     /// Applies retention by time and by size once to all led partitions.
     pub(crate) async fn apply_retention(&self) {
-        for partition in self.partitions.led_partitions() {
+        self.apply_retention_to(self.partitions.led_partitions())
+            .await;
+    }
+
+    /// Applies retention once to the led partitions of the topics that have `retention.bytes`.
+    pub(super) async fn apply_size_limits(&self) {
+        let is_limited = |topic: &Topic| self.size_limit_of(topic).is_some();
+        let limited = self.partitions.led_partitions_of(is_limited);
+        self.apply_retention_to(limited).await;
+    }
+
+    /// Returns the `retention.bytes` that applies to a topic, or `None` without a limit.
+    pub(super) fn size_limit_of(&self, topic: &Topic) -> Option<u64> {
+        let limits = Limits::total(&self.partitions.topic_config(topic), Offset::ZERO);
+        u64::try_from(limits.bytes).ok()
+    }
+
+    async fn apply_retention_to(&self, partitions: Vec<Partition>) {
+        for partition in partitions {
             if self.tiering.is_store_ahead(partition.id()) {
                 continue;
             }

@@ -48,7 +48,7 @@ enum Outcome {
 impl Thinner<'_> {
     /// Thins the segments of a topic's `partitions` until the topic has the target size. Returns
     /// the segments that have no QoS 0 record left, and those that cannot be thinned now, each as
-    /// their total size. Both are 0 if the topic has reached the target.
+    /// their total size. Both are 0 if the topic has reached the target, or has left the share.
     pub(super) async fn run(&mut self, partitions: &[Partition]) -> (u64, u64) {
         let mut segments = Vec::new();
         for partition in partitions {
@@ -66,7 +66,11 @@ impl Thinner<'_> {
         let mut postponed = 0;
         for (_, partition, segment) in segments {
             let is_due = size > self.target && !self.thinned.contains(&segment.id);
-            if segment.end.is_none() && (is_due || segment.bytes > self.target / ROLLED_PART) {
+            if is_due && !self.is_member(partition) {
+                return (0, 0);
+            }
+
+            if segment.end.is_none() && segment.bytes > self.active_bytes_max(is_due, partitions) {
                 // A failed roll is logged, and postpones the segment.
                 let _ = self
                     .maintenance
@@ -97,6 +101,27 @@ impl Thinner<'_> {
             return (0, 0);
         }
         (size.saturating_sub(postponed), postponed)
+    }
+
+    /// Returns the size above which an active segment is rolled. `is_due` is true if the topic cannot
+    /// reach its target without thinning that segment.
+    fn active_bytes_max(&self, is_due: bool, partitions: &[Partition]) -> u64 {
+        let bytes = self.target / ROLLED_PART;
+        if !is_due {
+            return bytes;
+        }
+        if self
+            .maintenance
+            .node
+            .config
+            .disk_share_deletes_acknowledged()
+        {
+            return 0;
+        }
+
+        // Acknowledged records can keep a topic above its target for days, and a roll at each check
+        // would leave thousands of tiny segments.
+        bytes / partitions.len() as u64
     }
 
     async fn thin(

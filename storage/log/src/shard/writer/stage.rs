@@ -1,5 +1,7 @@
 //! Staging assigns offsets, stamps batches and checks sequences before the write.
 
+use std::sync::atomic::Ordering;
+
 use bytes::BytesMut;
 use mainstem_record::{
     Attributes, BatchBuilder, BatchHeader, BatchOptions, Codec, Marker, Offset, Sequence,
@@ -104,7 +106,7 @@ impl Writer {
         }
 
         let internal = matches!(&message.work, Work::Batch { internal, .. } if *internal);
-        if !core.space.admits(internal) {
+        if !core.space.admits(internal) || self.lacks_required_space(core, &message.work) {
             core.metrics.rejected_no_space.inc();
             self.gap_guard.arm(core.now);
             return Err(AppendError::NoSpace);
@@ -120,6 +122,16 @@ impl Writer {
         }
 
         Ok(Admission::Stage)
+    }
+
+    /// Returns true if a client's append fails [`crate::Partition::require_free_bytes`].
+    fn lacks_required_space(&self, core: &ShardCore, work: &Work) -> bool {
+        if matches!(work, Work::Replica(_) | Work::Batch { internal: true, .. }) {
+            return false;
+        }
+
+        let required = self.shared.required_free_bytes.load(Ordering::Relaxed);
+        required > 0 && !core.space.has_more_than(required)
     }
 
     /// Returns the approximate number of staged bytes.

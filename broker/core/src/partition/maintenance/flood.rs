@@ -1,0 +1,382 @@
+//! Slows down a flood of publishes before it fills a disk.
+//!
+//! The [disk share](super::disk_share) deletes no acknowledged record by default, so the topics that
+//! MQTT has created can outgrow it. If they exceed the share of a nearly full disk, the largest of
+//! them are **held**: their appends fail as on a full disk, and publishers wait. All other topics
+//! keep the rest of the disk.
+//!
+//! Each broker judges its own disk, as a leader and as a follower. It records its held topics in the
+//! metadata, where the leaders of its partitions find them. Below feature level 8, only a leader's
+//! disk counts.
+//!
+//! A flood can fill a small disk between two timer ticks. So the disk is also checked whenever the
+//! log has grown by a small part of it, and the log itself rejects the append that finds the disk
+//! nearly full.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use mainstem_log::SegmentInfo;
+use mainstem_metadata::{Command, FeatureLevel, Image, PartitionRecord, Topic};
+use mainstem_record::{BrokerId, PartitionId, PartitionIndex, TopicId};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use super::{Maintenance, disk_share};
+
+/// The longest time between two checks of the disk.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A disk is nearly full if less than its size divided by this number is free.
+const NEARLY_FULL_PART: u64 = 10;
+/// A disk is also nearly full below this multiple of `mainstem.low.space.bytes`.
+const NEARLY_FULL_RESERVES: u64 = 4;
+/// The number of checks while the log grows by the free bytes of a nearly full disk.
+const CHECKS_PER_MARGIN: u64 = 16;
+/// Topics are measured only below this multiple of the free bytes of a nearly full disk.
+const MEASURED_FACTOR: u64 = 2;
+
+/// The holds that are in force on this node.
+#[derive(Default)]
+pub(super) struct Floods {
+    /// The topics that are held because of this node's disk.
+    own: watch::Sender<BTreeSet<TopicId>>,
+    /// The topics with a local partition that is held because of any replica's disk.
+    all: Mutex<BTreeSet<TopicId>>,
+    /// Notified when retention by size and the disk share should not wait for their next turn.
+    pub(super) sizes_due: Notify,
+}
+
+/// Checks this node's disk, and passes the holds of all replicas to the log.
+struct FloodGuard {
+    maintenance: Arc<Maintenance>,
+    /// The free bytes below which this node's disk is nearly full. 0 until the disk is read.
+    nearly_full_bytes: u64,
+    /// The topics that are held as soon as the disk is nearly full.
+    largest: BTreeSet<TopicId>,
+    /// The partitions whose appends need more free bytes than those of other partitions.
+    restricted: BTreeSet<PartitionId>,
+}
+
+pub(super) fn start(maintenance: &Arc<Maintenance>) {
+    let node = &maintenance.node;
+    if !node.config.cluster.roles.is_broker() {
+        return;
+    }
+
+    let guard = FloodGuard {
+        maintenance: maintenance.clone(),
+        nearly_full_bytes: 0,
+        largest: BTreeSet::new(),
+        restricted: BTreeSet::new(),
+    };
+    node.spawn("flood guard", guard.run());
+    // A proposal may take long, and must not delay the next check.
+    node.spawn("held topics", report_holds(maintenance.clone()));
+}
+
+/// Describes each topic whose publishers wait because of this node's disk, with the remedy.
+pub(crate) fn describe_holds(maintenance: &Maintenance) -> Vec<String> {
+    let held = maintenance.floods.own.borrow().clone();
+    let names = names_of(&maintenance.node.image(), &held);
+
+    let describe = |name: &String| {
+        format!(
+            "the publishers of topic {name} wait, because it exceeds the disk share and the disk \
+             is nearly full; limit it with `{}`",
+            limiting_command(name)
+        )
+    };
+    names.iter().map(describe).collect()
+}
+
+fn limiting_command(topic: &str) -> String {
+    format!("mainstem topic alter {topic} retention.bytes=SIZE")
+}
+
+fn names_of<'a>(image: &Image, ids: impl IntoIterator<Item = &'a TopicId>) -> Vec<String> {
+    ids.into_iter()
+        .filter_map(|id| image.topic_by_id(*id))
+        .map(|topic| topic.name.clone())
+        .collect()
+}
+
+fn partitions_of(topic: &Topic) -> impl Iterator<Item = (PartitionId, &PartitionRecord)> {
+    (0..).zip(&topic.partitions).map(|(index, record)| {
+        let id = PartitionId {
+            topic: topic.id,
+            index: PartitionIndex(index),
+        };
+        (id, &**record)
+    })
+}
+
+/// Returns the partitions of `topic` whose new records go to the disk of `broker`.
+fn written_to(topic: &Topic, broker: BrokerId) -> impl Iterator<Item = PartitionId> {
+    partitions_of(topic)
+        .filter(move |(_, record)| {
+            record
+                .active()
+                .is_some_and(|active| active.replicas.contains(&broker))
+        })
+        .map(|(id, _)| id)
+}
+
+/// Whether `retention.bytes` of `limit` deletes the oldest of these segments.
+fn exceeds_limit(segments: &[SegmentInfo], limit: u64) -> bool {
+    match segments.split_first() {
+        Some((oldest, later)) if oldest.end.is_some() => {
+            later.iter().map(|segment| segment.bytes).sum::<u64>() >= limit
+        }
+        _ => false,
+    }
+}
+
+/// Records this broker's held topics in the metadata after each check that differs from the record.
+async fn report_holds(maintenance: Arc<Maintenance>) {
+    let node = &maintenance.node;
+    let mut checks = maintenance.floods.own.subscribe();
+
+    let reporting = async {
+        while checks.changed().await.is_ok() {
+            let topics = checks.borrow_and_update().clone();
+            let member = node.me();
+            let image = node.image();
+            let recorded = image.brokers.get(&member.broker);
+            let is_wanted = image.feature_level >= FeatureLevel::V8
+                && image.brokers.len() > 1
+                && image.is_current(member)
+                && recorded.is_some_and(|broker| broker.held_topics != topics);
+            drop(image);
+
+            let command = Command::SetHeldTopics { member, topics };
+            if is_wanted && let Err(error) = node.metadata.propose(command).await {
+                tracing::debug!(%error, "failed to record the held topics; will retry");
+            }
+        }
+    };
+    node.stop.run_until_cancelled(reporting).await;
+}
+
+// === impl Floods ===
+
+impl Floods {
+    /// Whether the publishers of one of the topic's local partitions wait.
+    pub(super) fn is_held(&self, topic: TopicId) -> bool {
+        self.all.lock().contains(&topic)
+    }
+}
+
+// === impl FloodGuard ===
+
+impl FloodGuard {
+    async fn run(mut self) {
+        let maintenance = self.maintenance.clone();
+        let node = &maintenance.node;
+        let floods = &maintenance.floods;
+        let mut changes = node.metadata.changes();
+        let mut appended = node.log.appended_bytes();
+
+        loop {
+            self.check_disk();
+            self.restrict_appends();
+            if !floods.all.lock().is_empty() {
+                floods.sizes_due.notify_one();
+            }
+
+            let due = appended.saturating_add(self.growth_between_checks());
+            let mut tick = pin!(node.sleep_unless_stopped(CHECK_INTERVAL));
+            loop {
+                tokio::select! {
+                    biased;
+                    goes_on = &mut tick => {
+                        if !goes_on {
+                            return;
+                        }
+                        break;
+                    }
+                    () = node.log.wait_until_appended(due) => {
+                        appended = node.log.appended_bytes();
+                        floods.sizes_due.notify_one();
+                        break;
+                    }
+                    Ok(()) = changes.changed() => self.restrict_appends(),
+                }
+            }
+        }
+    }
+
+    /// Returns the appended bytes after which the next check does not wait for the timer.
+    fn growth_between_checks(&self) -> u64 {
+        match self.nearly_full_bytes / CHECKS_PER_MARGIN {
+            0 => u64::MAX,
+            bytes => bytes,
+        }
+    }
+
+    /// Finds the largest topics, and holds them if the disk is nearly full.
+    fn check_disk(&mut self) {
+        let node = &self.maintenance.node;
+        if node.config.disk_share_deletes_acknowledged() {
+            return;
+        }
+        // The log reports a disk that cannot be read.
+        let Ok(space) = node.env.fs.space(&node.config.data_dir) else {
+            return;
+        };
+
+        let reserve = node.config.storage.low_space_bytes;
+        self.nearly_full_bytes =
+            (space.total / NEARLY_FULL_PART).max(reserve.saturating_mul(NEARLY_FULL_RESERVES));
+
+        let image = node.image();
+        let before = self.maintenance.floods.own.borrow().clone();
+        let is_roomy = space.available / MEASURED_FACTOR >= self.nearly_full_bytes;
+        self.largest = if is_roomy || image.is_restoring() {
+            BTreeSet::new()
+        } else {
+            self.find_largest(
+                &image,
+                disk_share::budget(&node.config, space.total),
+                &before,
+            )
+        };
+
+        // Without a margin, the first records after a hold would begin the next one.
+        let margin = if before.is_empty() { 0 } else { reserve / 2 };
+        let held = if space.available < self.nearly_full_bytes.saturating_add(margin) {
+            self.largest.clone()
+        } else {
+            BTreeSet::new()
+        };
+
+        if held != before {
+            self.announce(&image, &before, &held, space.available);
+        }
+        self.maintenance.floods.own.send_replace(held);
+    }
+
+    /// Returns the topics that keep the others from fitting into `budget` on this disk, and that
+    /// still get records here.
+    ///
+    /// A `held` topic that has left the share for a size limit stays among them until retention has
+    /// applied that limit. Otherwise the flood would resume first, and fill the disk.
+    fn find_largest(
+        &self,
+        image: &Image,
+        budget: u64,
+        held: &BTreeSet<TopicId>,
+    ) -> BTreeSet<TopicId> {
+        let mut sharing = Vec::new();
+        let mut largest = Vec::new();
+        for topic in image.topics_by_id.values() {
+            if disk_share::shared_percent(&self.maintenance.partitions, topic).is_some() {
+                sharing.push((topic, self.bytes_on_disk(topic)));
+            } else if held.contains(&topic.id) && self.awaits_retention(topic) {
+                largest.push(topic);
+            }
+        }
+
+        let sizes = sharing.iter().map(|(_, bytes)| *bytes).collect();
+        let limit = disk_share::size_limit(sizes, budget);
+        sharing.retain(|(_, bytes)| *bytes > limit);
+        largest.extend(sharing.into_iter().map(|(topic, _)| topic));
+
+        let me = self.maintenance.node.node_id();
+        largest
+            .into_iter()
+            .filter(|topic| written_to(topic, me).next().is_some())
+            .map(|topic| topic.id)
+            .collect()
+    }
+
+    fn bytes_on_disk(&self, topic: &Topic) -> u64 {
+        partitions_of(topic)
+            .filter_map(|(id, _)| self.maintenance.node.log.partition(id))
+            .flat_map(|partition| partition.segments())
+            .filter(|segment| segment.held)
+            .map(|segment| segment.bytes)
+            .sum()
+    }
+
+    /// Whether `retention.bytes` is about to delete a segment of the topic.
+    fn awaits_retention(&self, topic: &Topic) -> bool {
+        let Some(limit) = self.maintenance.size_limit_of(topic) else {
+            return false;
+        };
+
+        partitions_of(topic)
+            .filter_map(|(id, _)| self.maintenance.node.log.partition(id))
+            .any(|partition| exceeds_limit(&partition.segments(), limit))
+    }
+
+    /// Reports a change of this node's held topics in the log and in the metrics.
+    fn announce(
+        &self,
+        image: &Image,
+        before: &BTreeSet<TopicId>,
+        held: &BTreeSet<TopicId>,
+        free_bytes: u64,
+    ) {
+        for topic in names_of(image, held.difference(before)) {
+            tracing::warn!(
+                %topic,
+                free_bytes,
+                limit_with = limiting_command(&topic),
+                "publishers wait, because their topic exceeds the disk share and the disk is \
+                 nearly full"
+            );
+        }
+        for topic in names_of(image, before.difference(held)) {
+            tracing::info!(%topic, free_bytes, "publishers no longer wait for disk space");
+        }
+
+        self.maintenance
+            .node
+            .log
+            .show_held_topics(&names_of(image, held));
+    }
+
+    /// Tells the log how many free bytes the appends to each partition need. Followers are told
+    /// too, so that a hold survives a change of leader.
+    fn restrict_appends(&mut self) {
+        let node = &self.maintenance.node;
+        let floods = &self.maintenance.floods;
+        let image = node.image();
+        let me = node.node_id();
+
+        let mut needs = BTreeMap::new();
+        let mut require = |topics: &BTreeSet<TopicId>, broker: BrokerId, free_bytes: u64| {
+            for topic in topics.iter().filter_map(|id| image.topic_by_id(*id)) {
+                needs.extend(written_to(topic, broker).map(|id| (id, free_bytes)));
+            }
+        };
+        require(&self.largest, me, self.nearly_full_bytes);
+        require(&floods.own.borrow(), me, u64::MAX);
+        for broker in image.brokers.values() {
+            if broker.id != me && !broker.fenced {
+                require(&broker.held_topics, broker.id, u64::MAX);
+            }
+        }
+
+        let lifted = std::mem::replace(&mut self.restricted, needs.keys().copied().collect());
+        for id in lifted {
+            needs.entry(id).or_insert(0);
+        }
+
+        let mut held = BTreeSet::new();
+        for (id, free_bytes) in needs {
+            let Some(partition) = node.log.partition(id) else {
+                continue;
+            };
+            partition.require_free_bytes(free_bytes);
+            if free_bytes == u64::MAX {
+                held.insert(id.topic);
+            }
+        }
+        *floods.all.lock() = held;
+    }
+}
