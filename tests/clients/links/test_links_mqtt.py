@@ -109,29 +109,29 @@ def test_a_backlog_drains_both_ways_after_an_outage_and_a_restart(broker, cli, t
         assert stored(broker, name) == [*numbers(300), "command", "last"]
 
 
-def test_what_can_never_pass_is_skipped_and_counted(broker, cli, tmp_path):
-    with mosquitto(tmp_path, "message_size_limit 3000000") as remote, device(remote) as there, device(broker) as here:
+def test_an_expired_message_is_skipped_and_counted(broker, cli, tmp_path):
+    with mosquitto(tmp_path) as remote, device(remote) as there, device(broker) as here:
         there.subscribe("never/out")
-        cli.run("link", "add", "never", "--url", url(remote), "--out", "never/out", "--in", "never/in", "--paused")
-        there.publish("never/in", b"x" * 2_500_000, qos=1)
-        there.publish("never/in", b"small", qos=1)
+        cli.run("link", "add", "never", "--url", url(remote), "--out", "never/out", "--paused")
         here.publish("never/out", b"expires", qos=1, expiry=1)
         here.publish("never/out", b"stays", qos=1)
         wait_link(broker, "never", "it expires", lambda link: (link["lag_seconds"] or 0) >= 1)
         cli.run("link", "resume", "never")
         there.expect_payloads(b"stays")
-        wait_link(broker, "never", "skips", lambda link: link["skipped"] == {"expired": 1, "too_large": 1})
-        wait_link(broker, "never", "the next message", lambda link: link["received"] == 1)
+        wait_link(broker, "never", "skips", lambda link: link["skipped"] == {"expired": 1})
 
 
 @pytest.mark.parametrize("limit", ["max_packet_size 1000", "message_size_limit 1000"])
-def test_the_remotes_size_limit_skips_one_message(broker, cli, tmp_path, limit):
+def test_the_remotes_size_limit_blocks_the_link_until_the_message_is_skipped(broker, cli, tmp_path, limit):
     with mosquitto(tmp_path, limit) as remote, device(remote) as there:
         there.subscribe("sized")
-        cli.run("link", "add", "sized", "--url", url(remote), "--out", "sized")
+        cli.run("link", "add", "sized", "--url", url(remote), "--out", "sized", "--max-inflight", 1)
         publish_all(broker, "sized", ["a", "x" * 2000, "b"])
-        there.expect_payloads(b"a", b"b")
-        assert wait_drained(broker, "sized")["skipped"] == {"too_large": 1}
+        assert wait_blocked(broker, "sized")["skipped"] == {}
+        there.expect_payloads(b"a")
+        cli.run("link", "skip", "sized")
+        there.expect_payloads(b"b")
+        assert wait_drained(broker, "sized")["skipped"] == {"operator": 1}
 
 
 def test_retention_that_overtakes_a_link_is_counted(broker, cli, tmp_path):
