@@ -254,9 +254,14 @@ def test_any_node_changes_what_other_nodes_hold(make_cluster, end_cluster):
     until(lambda: api.get("/topics/show", name="moved")["replication_factor"] == 3, "the new factor", LIMIT_S)
     until(lambda: api.get("/topics/show", name="moved")["records"] == 3, "the three last records", LIMIT_S)
 
-    assert b"min.insync.replicas stays 1" in cli.run("topic", "create", "explicit", "-r", 3).stderr
-    for name, *options in (("usual",), ("single", "-r", 1), ("chosen", "-r", 3, "-c", "min.insync.replicas=1")):
-        assert cli.run("topic", "create", name, *options).stderr == b""
+    def min_insync(name):
+        configs = api.get("/topics/show", name=name)["configs"]
+        return next(config["value"] for config in configs if config["name"] == "min.insync.replicas")
+
+    until(lambda: min_insync("moved") == "2", "three replicas require two", LIMIT_S)
+    cli.run("topic", "create", "explicit", "-r", 3)
+    cli.run("topic", "create", "weak", "-r", 3, "-c", "min.insync.replicas=1")
+    assert (min_insync("explicit"), min_insync("weak")) == ("2", "1")
 
     cli.run("cluster", "config", "--node", 2, "max.connections=5000")
     assert value_at(cluster.nodes[2], BROKER, "2", "max.connections") == "5000"

@@ -1,4 +1,4 @@
-"""The power of all nodes fails at once, under load: what was acknowledged as synced is there.
+"""The power of all nodes fails at once, under load: at the default settings, all that was acknowledged is there.
 
 Of one node that loses its power, and of the last replica in sync, chaos runs tell (`test_cluster_chaos.py`).
 """
@@ -14,9 +14,8 @@ CUTS = 3
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_nothing_synced_is_lost_when_the_power_of_all_nodes_fails(make_cluster, end_cluster):
-    settings = {"mainstem.flush": "always"}
-    cluster = make_cluster("power", 3, settings, disks=True)
+def test_nothing_acknowledged_is_lost_when_the_power_of_all_nodes_fails(make_cluster, end_cluster):
+    cluster = make_cluster("power", 3, disks=True)
     drill = ClusterDrill(cluster)
     try:
         for _ in range(CUTS):

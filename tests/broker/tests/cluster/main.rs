@@ -4,6 +4,7 @@
 mod backups;
 mod compaction;
 mod consumers;
+mod flush_policy;
 mod forwarding;
 mod gaps;
 mod min_insync;

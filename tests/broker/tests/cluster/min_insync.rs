@@ -1,13 +1,18 @@
 //! `min.insync.replicas`: segments are made with what topic, cluster or configuration file say of it.
 
+use std::time::Duration;
+
 use mainstem_broker::{Acks, AlterOp, Broker, ConfigResource, ErrorCode, NewTopicRequest};
-use mainstem_record::BrokerId;
+use mainstem_metadata::{Command, FeatureLevel, NewSegment, SegmentFlush};
+use mainstem_record::{BrokerId, PartitionId, SegmentId};
 use mainstem_simulation::run;
 
 use super::node::{Cluster, INDEX, TOPIC, batch, caller, host};
 
-/// Makes a topic; how many replicas its segment needs in sync.
-async fn min_insync_of_new(broker: &Broker, name: &str, replication_factor: i16) -> i16 {
+/// The time of several checks for topics that lack the broker's choice.
+const CHECKS: Duration = Duration::from_secs(20);
+
+pub(crate) async fn create(broker: &Broker, name: &str, replication_factor: i16) {
     let new = NewTopicRequest {
         name: name.to_owned(),
         partitions: 1,
@@ -17,7 +22,25 @@ async fn min_insync_of_new(broker: &Broker, name: &str, replication_factor: i16)
     };
     let created = broker.create_topics(&caller(), vec![new], false).await;
     created.into_iter().next().expect("one").expect("created");
+}
+
+/// Makes a topic; how many replicas its segment needs in sync.
+async fn min_insync_of_new(broker: &Broker, name: &str, replication_factor: i16) -> i16 {
+    create(broker, name, replication_factor).await;
     min_insync(broker, name)
+}
+
+async fn alter(broker: &Broker, resource: ConfigResource, value: Option<&str>) {
+    let op = value.map_or(AlterOp::Delete, |_| AlterOp::Set);
+    let value = value.map(str::to_owned);
+    let change = ("min.insync.replicas".to_owned(), op, value);
+    let caller = caller();
+    let altered = broker.alter_configs(&caller, &resource, vec![change], false);
+    altered.await.expect("altered");
+}
+
+fn all_brokers() -> ConfigResource {
+    ConfigResource::Broker(String::new())
 }
 
 fn min_insync(broker: &Broker, name: &str) -> i16 {
@@ -27,17 +50,122 @@ fn min_insync(broker: &Broker, name: &str) -> i16 {
 }
 
 #[test]
-fn topic_made_without_a_factor_needs_two_of_its_three_replicas() {
+fn topic_needs_two_of_its_three_replicas() {
     run(11, |world| async move {
         let cluster = Cluster::start(world).await;
         let any = &cluster.nodes[&2].broker;
         assert_eq!(min_insync_of_new(any, "usual", -1).await, 2);
-        assert_eq!(
-            min_insync_of_new(any, "asked", 3).await,
-            1,
-            "Kafka's default"
-        );
+        assert_eq!(min_insync_of_new(any, "asked", 3).await, 2);
+        assert_eq!(min_insync_of_new(any, "pair", 2).await, 1);
     });
+}
+
+#[test]
+fn topic_that_is_reassigned_to_three_replicas_needs_two_unless_it_sets_one() {
+    run(14, |world| async move {
+        let cluster = Cluster::start(world).await;
+        let any = &cluster.nodes[&2].broker;
+        create(any, "open", 1).await;
+        create(any, "set", 1).await;
+        alter(any, ConfigResource::Topic("set".to_owned()), Some("1")).await;
+
+        for name in ["open", "set"] {
+            let id = PartitionId {
+                topic: any.image().topic(name).expect("known").id,
+                index: INDEX,
+            };
+            let all = (1..=3).map(BrokerId).collect();
+            let results = any.reassign(vec![(id, Some(all))]).await;
+            results.expect("accepted").remove(0).expect("valid");
+        }
+        cluster.env.sleep(CHECKS).await;
+
+        assert_eq!(
+            any.image().topic("set").expect("known").replication_factor,
+            3
+        );
+        assert_eq!((min_insync(any, "open"), min_insync(any, "set")), (2, 1));
+    });
+}
+
+#[test]
+fn existing_topic_gets_two_only_once_two_replicas_are_in_sync() {
+    run(15, |world| async move {
+        let cluster = Cluster::start(world).await;
+        let any = &cluster.nodes[&1].broker;
+        alter(any, all_brokers(), Some("1")).await;
+        assert_eq!(min_insync_of_new(any, "t", 3).await, 1);
+
+        // One of two partitions has a single replica, which two required ones would stop.
+        let id = PartitionId {
+            topic: any.image().topic("t").expect("known").id,
+            index: INDEX,
+        };
+        let more = Command::CreatePartitions {
+            topic: id.topic,
+            expected_count: 1,
+            add: vec![NewSegment {
+                id: SegmentId(id.topic.0),
+                replicas: (1..=3).map(BrokerId).collect(),
+                leader: None,
+                flush: SegmentFlush::Always,
+            }],
+        };
+        cluster.nodes[&1]
+            .metadata
+            .propose(more)
+            .await
+            .expect("added");
+        let move_to = async |last: i32| {
+            let replicas = (1..=last).map(BrokerId).collect();
+            let results = any.reassign(vec![(id, Some(replicas))]).await;
+            results.expect("accepted").remove(0).expect("valid");
+        };
+        move_to(1).await;
+        alter(any, all_brokers(), None).await;
+        cluster.env.sleep(CHECKS).await;
+        assert_eq!(min_insync(any, "t"), 1);
+
+        move_to(3).await;
+        cluster.env.sleep(CHECKS).await;
+        assert_eq!(min_insync(any, "t"), 2);
+    });
+}
+
+#[test]
+fn one_in_the_configuration_file_counts_as_set() {
+    run(16, |world| async move {
+        let cluster = Cluster::start_with(world, &[("min.insync.replicas", "1")]).await;
+        let any = &cluster.nodes[&2].broker;
+        create(any, "usual", -1).await;
+        alter(any, all_brokers(), None).await;
+        cluster.env.sleep(CHECKS).await;
+        assert_eq!(min_insync(any, "usual"), 1);
+    });
+}
+
+#[test]
+fn only_a_higher_value_of_the_cluster_replaces_the_choice_from_level_8() {
+    let held: super::node::Flags = &[("mainstem.feature.level.max", "7")];
+    for (flags, level, raised) in [(held, FeatureLevel::V7, 2), (&[], FeatureLevel::V8, 3)] {
+        run(17, move |world| async move {
+            let cluster = Cluster::start_with(world, flags).await;
+            let any = &cluster.nodes[&2].broker;
+            cluster.env.sleep(CHECKS).await;
+            assert_eq!(any.image().feature_level.min(FeatureLevel::V8), level);
+            create(any, "t", 3).await;
+
+            alter(any, all_brokers(), Some("1")).await;
+            assert_eq!(min_insync(any, "t"), 2);
+            alter(any, all_brokers(), Some("3")).await;
+            assert_eq!(min_insync(any, "t"), raised);
+            assert_eq!(min_insync(any, "__consumer_offsets"), 2);
+
+            alter(any, all_brokers(), None).await;
+            cluster.env.sleep(CHECKS).await;
+            assert_eq!(min_insync(any, "t"), 2);
+        });
+    }
 }
 
 #[test]
@@ -52,20 +180,11 @@ fn configuration_file_holds_for_segments_until_the_cluster_has_another_value() {
             1,
             "all that it has"
         );
-        let alter = async |op, value: Option<&str>| {
-            let change = (
-                "min.insync.replicas".to_owned(),
-                op,
-                value.map(str::to_owned),
-            );
-            let every = ConfigResource::Broker(String::new());
-            let caller = caller();
-            let altered = any.alter_configs(&caller, &every, vec![change], false);
-            altered.await.expect("altered");
-            min_insync(any, "asked")
-        };
-        assert_eq!(alter(AlterOp::Set, Some("2")).await, 2);
-        assert_eq!(alter(AlterOp::Delete, None).await, 3, "back to the file's");
+
+        alter(any, all_brokers(), Some("2")).await;
+        assert_eq!(min_insync(any, "asked"), 2);
+        alter(any, all_brokers(), None).await;
+        assert_eq!(min_insync(any, "asked"), 3, "back to the file's");
     });
 }
 
@@ -81,7 +200,7 @@ fn more_than_the_open_segment_can_have_is_refused_until_the_broker_is_back() {
         });
         fenced.await;
         let any = cluster.nodes[&2].broker.clone();
-        assert_eq!(min_insync_of_new(&any, "t", 3).await, 1);
+        assert_eq!(min_insync_of_new(&any, "t", 3).await, 2);
         let caller = caller();
         let ids = any.init_producer_id().await;
         let (producer, _) = ids.expect("an id");

@@ -158,7 +158,7 @@ impl Report {
     }
 }
 
-/// Whether the nodes of a seed run with `mainstem.flush=always`.
+/// Whether the nodes of a seed run with the default flush policy, which is `always`.
 fn is_always(seed: u64) -> bool {
     seed.is_multiple_of(2) == (seed / 4).is_multiple_of(2)
 }
@@ -251,11 +251,7 @@ impl Run {
             loss_per_10_000: 10,
         });
         let count = if seed % 4 == 3 { 5 } else { 3 };
-        let flush = if is_always(seed) {
-            "always"
-        } else {
-            "interval"
-        };
+        let flush = if is_always(seed) { "auto" } else { "interval" };
         let mut flags = [FLAGS, &[("mainstem.flush", flush)]].concat();
         if seed % 7 == 5 {
             flags.push(SMALLEST_BUDGET);

@@ -36,7 +36,11 @@ const PROMISES: [Promise; 6] = [
 
 async fn run(world: World, cell: Cell) -> Run {
     let mut dice = world.dice(1);
-    let flags = [&flags(cell.policy)[..], &[("min.insync.replicas", "2")]].concat();
+    let mut flags = flags(cell.policy).to_vec();
+    if cell.policy == Policy::Always {
+        // The defaults must keep what `always` promises.
+        flags.retain(|(key, _)| !key.starts_with("mainstem.flush"));
+    }
     let nodes = RefCell::new(Nodes::new(&world, node::configs(NODES, &flags)));
     let hosts = nodes.borrow().hosts();
     for host in &hosts {
@@ -92,7 +96,7 @@ fn lost(policy: Policy) -> u64 {
 }
 
 #[test]
-fn always_loses_nothing_when_all_nodes_lose_their_power() {
+fn the_defaults_lose_nothing_when_all_nodes_lose_their_power() {
     assert_eq!(lost(Policy::Always), 0);
 }
 

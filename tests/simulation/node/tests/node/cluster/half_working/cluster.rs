@@ -28,13 +28,13 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the nodes with the default timers. Odd seeds have `mainstem.flush=always`.
+    /// Starts the nodes with the default timers. Odd seeds have the default flush policy.
     pub(super) async fn start(world: &World, scene: Scene) -> Self {
         let partitions = scene.brokers.to_string();
         let flush = if world.seed().is_multiple_of(2) {
             "interval"
         } else {
-            "always"
+            "auto"
         };
         let segment_bytes = if scene.rolls_often {
             "16384"
