@@ -86,7 +86,7 @@ def backup(make_cluster):
     state = state_of(cluster)
     assert (end_of(cluster), state["committed"], state["has_route"]) == (COUNT, [COMMITTED], True)
     file = cluster.directory / "cluster.backup"
-    ask(node, "backup", file)
+    ask(node, "backup", file, "--without-records")
     cluster.kill()
     return file, state
 
@@ -141,7 +141,7 @@ def test_a_store_tells_a_restore_of_the_same_backup_about_the_first(make_broker,
     tier.create_topic(old, "tiered")
     tier.create_topic(old, "plain", config={})
     Objects(old, store, "tiered").wait_one_manifest()
-    ask(old, "backup", file)
+    ask(old, "backup", file, "--without-records")
     old.stop()
     bases = []
     for name in ("first", "second"):
@@ -189,7 +189,7 @@ def test_an_interrupted_restore_is_resumed_and_not_backed_up(backup, make_cluste
     file, state = backup
     cluster = make_cluster("backup-interrupted", 1)
     node, other = cluster.nodes[1], tmp_path / "other.backup"
-    ask(node, "backup", other)
+    ask(node, "backup", other, "--without-records")
     # Only the first request of a restore.
     begin = json.loads(file.read_bytes().splitlines()[-2]) | {"resume": False, "without_tier": False}
     url = f"http://{node.host}:{node.ports['admin']}/restore/catalog"
@@ -215,7 +215,7 @@ def test_a_restored_user_keeps_its_permissions_and_its_session(make_secured, tmp
     assert client.message().payload == b"before"
     client.close()
     listed = [source.cli(kind, "list").stdout for kind in ("acl", "quota")]
-    source.cli("backup", file)
+    source.cli("backup", file, "--without-records")
     assert password.encode() not in file.read_bytes() and file.stat().st_mode & 0o077 == 0
     source.stop()
 
@@ -244,7 +244,7 @@ def restore_retained_of_a_replaced_user(source, target, file):
     until(lambda: "home/door" in source.cli("mqtt", "retained").stdout, "the retained message", LIMIT_S)
     source.cli("user", "remove", "carol")
     source.add_user("carol")
-    source.cli("backup", file)
+    source.cli("backup", file, "--without-records")
     source.stop()
     warnings = target.cli("restore", file).stderr
     until(lambda: "home/door" in target.cli("mqtt", "retained").stdout, "the restored message", LIMIT_S)

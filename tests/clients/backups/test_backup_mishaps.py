@@ -80,7 +80,10 @@ def test_the_commands_say_what_a_file_lacks_and_take_a_plain_path(make_broker, t
     assert "--to DIRECTORY (a backup with records)" in in_directory().stderr
     for name in ("./ls", "latest", "august"):
         done = in_directory(name)
-        assert done.returncode == 0 and "holds no records" in done.stderr
+        assert done.returncode == 3 and "holds no records" in done.stderr and "--to DIRECTORY" in done.stderr
+    confirmed = in_directory("confirmed", "--without-records")
+    assert (confirmed.returncode, confirmed.stderr) == (0, "") and (tmp_path / "confirmed").exists()
+    assert in_directory("--to", "store", "--without-records").returncode == 2
     assert "holds no records" in run("restore", tmp_path / "ls", *at(target)).stderr
 
     (tmp_path / "store").mkdir()

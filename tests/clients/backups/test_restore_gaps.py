@@ -114,7 +114,7 @@ def test_a_backups_positions_raise_the_gap_of_a_tier_restore(make_cluster, make_
     for _ in range(5):
         device.publish("t/door", b"open", retain=True)
     leave(subscribe(source.nodes[1], "keeper", "t/window"))
-    ask(source.nodes[1], "backup", tmp_path / "backup")
+    ask(source.nodes[1], "backup", tmp_path / "backup", "--without-records")
     source.kill()
 
     cluster = make_cluster(f"{name}-new", nodes, store.settings())
@@ -188,7 +188,7 @@ def test_an_empty_partition_starts_at_its_end_and_a_share_group_raises_its_gap(m
     assert not errors(call(node, "DeleteRecords v2", topics=trimmed, timeout_ms=10_000))
     ahead = [{"topic_name": "jobs", "partitions": [{"partition_index": 0, "start_offset": 70}]}]
     until(lambda: not errors(call(node, "AlterShareGroupOffsets v0", group_id="workers", topics=ahead)), "the start")
-    ask(node, "backup", *([tmp_path / "backup"] if is_file else ["--to", tmp_path]))
+    ask(node, "backup", *([tmp_path / "backup", "--without-records"] if is_file else ["--to", tmp_path]))
     node.stop()
     again = make_broker(f"gaps-empty-again-{is_file}")
     ask(again, "restore", *([tmp_path / "backup"] if is_file else ["--from", tmp_path]), "--offset-gap", 0)

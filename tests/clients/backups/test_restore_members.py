@@ -36,7 +36,7 @@ def test_a_member_that_the_coordinator_does_not_know_is_told_to_join_again(make_
     node = make_broker("members-unknown", restartable=True)
     tier.create_topic(node, "jobs", config={})
     commit(node, "restored", "jobs", {0: 0})
-    ask(node, "backup", tmp_path / "backup")
+    ask(node, "backup", tmp_path / "backup", "--without-records")
     restore(make_broker, node, tmp_path / "backup")
     for group in ("restored", "lost"):
         for api in ("ConsumerGroupHeartbeat v1", "ShareGroupHeartbeat v1"):

@@ -256,7 +256,7 @@ def test_a_backup_file_is_restored_into_other_partition_counts(make_broker, tmp_
     keys = ("mqtt.sessions.partitions", "mqtt.retained.partitions", "offsets.topic.num.partitions")
     source = make_broker("internal-file-source", PRESENCE | dict.fromkeys(keys, "30"))
     write_state([source])
-    ask(source, "backup", file)
+    ask(source, "backup", file, "--without-records")
     source.stop()
     target = make_broker("internal-file-target", PRESENCE)
     assert ask(target, "restore", file)["retained"] == len(NAMES)
@@ -274,5 +274,5 @@ def test_a_backup_file_counts_a_clients_message_under_the_name_of_presence(make_
     device = Device(node).start()
     assert device.publish("$presence/own", b"on", retain=True) == 0
     device.stop()
-    assert ask(node, "backup", tmp_path / "cluster.backup")["retained"] == 1
+    assert ask(node, "backup", tmp_path / "cluster.backup", "--without-records")["retained"] == 1
     node.stop()

@@ -58,10 +58,10 @@ def test_every_path_in_a_private_tmp_is_warned_of(kind, node, tmp_path):
         return [key for key in ("data.dir", "mainstem.tier.url", "mainstem.backup.url") if key in str(lines)]
 
     until(lambda: len(warned_keys()) == 3, node.log_tail)
-    until(lambda: "this backup will be lost" in node.log_path.read_text(), "a scheduled backup warns")
+    until(lambda: "a backup would be lost" in node.log_path.read_text(), "a scheduled backup fails")
 
 
-def test_only_a_backup_into_a_private_tmp_is_warned_of(node, tmp_path):
+def test_only_a_backup_into_a_private_tmp_is_rejected(node, tmp_path):
     for name in ("shared", "memory", "bound"):
         (tmp_path / name).mkdir()
     script = PRIVATE["directory"].format(tmp_path) + f"; mount -t tmpfs tmpfs {tmp_path}/memory"
@@ -69,7 +69,8 @@ def test_only_a_backup_into_a_private_tmp_is_warned_of(node, tmp_path):
     script += f"; mkdir /var/tmp/bound; mount --bind {tmp_path}/bound /var/tmp/bound"
     node.command = lambda: [*after(script), *Broker.command(node)]
     tier.create_topic(node.start(), "orders", config={})
-    assert "this backup will be lost" in run("backup", "--to", "/var/tmp", *at(node)).stderr
+    assert "a backup would be lost" in run("backup", "--to", "/var/tmp", *at(node), code=1).stderr
+    assert not list((tmp_path / "systemd-private-1-x" / "tmp").glob("backups/**/*.json"))
     for directory in (tmp_path / "shared", tmp_path / "memory", "/var/tmp/bound"):
         assert run("backup", "--to", str(directory), *at(node)).stderr == ""
     assert "private or in-memory /tmp" not in node.log_path.read_text()

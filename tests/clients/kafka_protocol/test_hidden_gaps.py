@@ -153,7 +153,7 @@ def test_a_restore_resumes_a_commit_in_its_gap_within_the_offsets(make_cluster, 
     end = report(old)
     commit(old, "ahead", "tele", {0: end + 5})
     cut_power(old)
-    ask(old.nodes[1], "backup", *(["--to", tmp_path] if has_records else [tmp_path / "backup"]))
+    ask(old.nodes[1], "backup", *(["--to", tmp_path] if has_records else [tmp_path / "backup", "--without-records"]))
     old.kill()
     cluster = make_cluster(f"hidden-restored-{count}", count)
     ask(cluster.nodes[1], "restore", *(["--from", tmp_path] if has_records else [tmp_path / "backup"]))

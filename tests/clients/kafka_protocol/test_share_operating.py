@@ -145,7 +145,7 @@ def test_a_restored_group_continues_across_the_gap(cluster, gateway, make_cluste
     name = f"kept-{has_records}"
     queue(cluster, gateway, name)
     place = f"file://{tmp_path}" if has_records else tmp_path / "cluster.backup"
-    ask(cluster.nodes[1], "backup", *["--to"][:has_records], place)
+    ask(cluster.nodes[1], "backup", "--to" if has_records else "--without-records", place)
     target = make_cluster(f"share-{name}", 1)
     node = target.nodes[1]
     ask(node, "restore", *["--from"][:has_records], place)

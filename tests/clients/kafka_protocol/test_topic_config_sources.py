@@ -116,10 +116,10 @@ def test_an_upgrade_and_a_backup_reclassify_only_the_brokers_values(make_broker,
         change(node, topic, [(SET, *config) for config in configs.items()])
     assert own(node, "exempt").keys() == {"retention.ms", "retention.bytes", "mqtt.history.compression"}
     before = {topic: shown(node, topic) for topic in expected}
-    ask(node, "backup", tmp_path / "4")
+    ask(node, "backup", tmp_path / "4", "--without-records")
     node.restart()
     until(lambda: not own(node, "plain"), "feature level 5")
-    ask(node, "backup", tmp_path / "5")
+    ask(node, "backup", tmp_path / "5", "--without-records")
     restored = [make_broker(f"sources-{level}") for level in "45"]
     for target, level in zip(restored, "45", strict=True):
         ask(target, "restore", tmp_path / level)
@@ -139,7 +139,7 @@ def test_both_restores_keep_a_users_value_that_equals_the_brokers(make_broker, m
     change(old, "t", mine)
     assert (own(old, "t"), described(old, "t")["remote.storage.enable"]) == (mine, ("true", DEFAULT))
     until(lambda: manifests(store, "987654321"), "a manifest has the configs", LIMIT_S)
-    ask(old, "backup", tmp_path / "backup")
+    ask(old, "backup", tmp_path / "backup", "--without-records")
     old.stop()
     from_file, from_store = make_broker("sources-file"), make_broker("sources-store", store.settings())
     ask(from_file, "restore", tmp_path / "backup", "--without-tier")
@@ -171,7 +171,7 @@ def test_an_unset_retention_has_the_longer_of_the_choice_and_the_default(make_br
         assert described(node, topic)["retention.ms"][0] == MONTH and not own(node, topic), topic
     publish_all(node, "omitted/1", ["21"])
     change(node, "omitted", {})
-    ask(node, "backup", tmp_path / "backup")
+    ask(node, "backup", tmp_path / "backup", "--without-records")
     restored = make_broker("unset-restored", {"log.retention.ms": MONTH})
     ask(restored, "restore", tmp_path / "backup")
     node.restart()

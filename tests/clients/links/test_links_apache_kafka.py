@@ -14,7 +14,7 @@ from links.test_links_kafka import (  # noqa: F401 pytest collects them here too
     numbered,
     test_a_backlog_of_many_windows_arrives_once_and_in_order_across_a_cut,
     test_a_missing_topic_is_created_only_on_request,
-    test_a_record_that_is_too_large_is_skipped_and_the_others_stay_in_order,
+    test_a_record_that_is_too_large_blocks_until_it_is_skipped,
     test_a_record_that_the_topic_rejects_blocks_until_it_is_skipped,
     test_batches_whose_acknowledgements_were_lost_are_stored_once,
     test_committed_records_keep_their_fields_and_are_partitioned_by_key,

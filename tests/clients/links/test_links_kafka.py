@@ -125,7 +125,7 @@ def test_committed_records_keep_their_fields_and_are_partitioned_by_key(node, wa
             assert kept == (b"commit_transaction", headers, at_ms + int(record.key()))
 
 
-def test_a_record_that_is_too_large_is_skipped_and_the_others_stay_in_order(node, remote, way):
+def test_a_record_that_is_too_large_blocks_until_it_is_skipped(node, remote, way):
     option, source, target = way
     name = f"large{option}"
     source.create(name)
@@ -134,8 +134,13 @@ def test_a_record_that_is_too_large_is_skipped_and_the_others_stay_in_order(node
     values = [os.urandom(20_000 if number in (3, 200, 201) else 300) for number in range(400)]
     with linked(node, name, *remote.options, option, name) as link:
         source.write(name, values)
+        for number in (3, 200, 201):
+            place = f"{name}-0 offset {number + 1}"
+            link.wait(place, lambda shown, place=place: (shown["blocked_record"] or "").endswith(place))
+            assert target.values(name) == [value for value in values[:number] if len(value) == 300]
+            link.run("skip")
         target.wait_for(name, values[-1:])
-        assert link.show()["skipped"]["too_large"] == 3
+        assert link.show()["skipped"] == {"operator": 3}
     assert target.values(name) == [value for value in values if len(value) == 300]
 
 

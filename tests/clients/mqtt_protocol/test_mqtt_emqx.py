@@ -162,7 +162,7 @@ def test_without_the_key_they_are_ordinary_topics_and_what_waits_is_restored(mak
     with client(old, "c") as sender:
         assert [sender.publish(f"$delayed/{seconds}/kept/{seconds}", b"x") for seconds in (3600, 7200)] == [0, 0]
         assert sender.publish("$delayed/8/kept/soon", b"soon") == 0
-    assert ask(old, "backup", tmp_path / "backup")["delayed"] == 3
+    assert ask(old, "backup", tmp_path / "backup", "--without-records")["delayed"] == 3
     listed = waiting(old)[-2:]
     old.stop()
 
@@ -228,7 +228,7 @@ def test_what_was_accepted_without_security_is_published_with_it(make_broker, ma
     old = make_broker("delayed-open", SETTINGS)
     with client(old) as sender:
         assert sender.publish("$delayed/5/open/a", b"x") == 0
-    assert ask(old, "backup", tmp_path / "backup")["delayed"] == 1
+    assert ask(old, "backup", tmp_path / "backup", "--without-records")["delayed"] == 1
     old.stop()
     node = make_secured("delayed-closed", SETTINGS)
     node.cli("restore", tmp_path / "backup")
@@ -248,7 +248,7 @@ def test_a_restore_gives_nothing_of_a_removed_user_to_its_successor(make_secured
         admin.store(f"$delayed/{due + 1}/heir/last")
         Api(old).post("/users/remove", name=user)
         password = old.add_user(user)
-        old.cli("backup", tmp_path / "backup")
+        old.cli("backup", tmp_path / "backup", "--without-records")
     old.stop()
 
     new = make_secured("successor-new", SETTINGS)

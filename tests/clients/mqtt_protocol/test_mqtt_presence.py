@@ -329,7 +329,7 @@ def test_a_restore_shows_no_client_as_connected(make_broker, make_store, tmp_pat
     (before,) = wait_story(old, "pump", "connected")
     assert Api(old).get("/mqtt/presence", client="pump") == before
     place = f"file://{make_store('presence').root}" if has_records else tmp_path / "backup"
-    ask(old, "backup", *["--to"] * has_records, place)
+    ask(old, "backup", "--to" if has_records else "--without-records", place)
     device.drop()
     old.stop()
 

@@ -144,7 +144,7 @@ def test_a_deferred_retained_picture_outlives_its_topics_retention(node):
 
 def test_a_backup_has_a_deferred_retained_picture(node, make_broker, tmp_path):
     expected = film(node, 20)
-    ask(node, "backup", tmp_path / "backup")
+    ask(node, "backup", tmp_path / "backup", "--without-records")
     restored = make_broker("qos0-restored")
     ask(restored, "restore", tmp_path / "backup")
     assert retained(restored, "cam/#") == expected

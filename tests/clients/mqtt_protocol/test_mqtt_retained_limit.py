@@ -68,19 +68,41 @@ def test_mqtt_5_is_told_and_nothing_is_stored(devices, nodes):
     watcher.expect_payloads(b"marker")
 
 
+@pytest.mark.parametrize("qos", [1, 2])
+def test_mqtt_3_is_disconnected_without_an_acknowledgement(devices, nodes, qos):
+    publisher, *_ = fill(devices, nodes)
+    watcher = devices(nodes[0]).start()
+    watcher.subscribe("limit/new", qos=1)
+    old = devices(nodes[0], version=V311).start()
+    old.publish("limit/new", b"rejected", qos, retain=True)
+    assert old.closed is not None and not old.acked
+    assert publisher.publish("limit/new", b"marker") == 0
+    watcher.expect_payloads(b"marker")
+
+
+def test_mqtt_3_that_would_not_notice_a_rejection_is_stored_unretained(make_broker):
+    node = make_broker("retained-limit-drop", {"mqtt.retained.max.messages": 0, "mqtt.v3.refusal": "drop"})
+    old = Device(node, version=V311).start()
+    old.subscribe("limit/new", qos=1)
+    assert old.publish("limit/new", b"v3", retain=True) == 0
+    old.expect_payloads(b"v3")
+    assert unretained(node) == 1
+    old.stop()
+    node.stop()
+
+
 def test_others_are_stored_unretained_counted_and_logged(devices, nodes):
     publisher, *_ = fill(devices, nodes)
     node, before = nodes[0], unretained(nodes[0])
     watcher = devices(nodes[1]).start()
     watcher.subscribe("limit/new", qos=1, retainAsPublished=True)
     old = devices(node, version=V311, client_id="old-protocol").start()
-    for qos in (0, 1, 2):
-        assert old.publish("limit/new", b"v3", qos, retain=True) == 0
+    old.publish("limit/new", b"v3", 0, retain=True)
     publisher.publish("limit/new", b"v5", 0, retain=True)
     devices(node).start(will=Message("limit/new", b"will", 1, True)).drop()
 
-    assert [message.retain for message in watcher.expect(5)] == [False] * 5
-    assert unretained(node) == before + 5
+    assert [message.retain for message in watcher.expect(3)] == [False] * 3
+    assert unretained(node) == before + 3
     lines = node.log_tail(1000).splitlines()
     assert any("retained_limit" in line and "old-protocol" in line for line in lines)
     for node in nodes:

@@ -135,7 +135,7 @@ def test_backups_keep_revocations_but_do_not_undo_a_later_one(make_secured, make
     for name, certificate in (("pump", new), ("valve", overtaken)):
         source.cli("cert", "revoke", name)
         assert record(source, certificate)
-    source.cli("backup", file)
+    source.cli("backup", file, "--without-records")
     source.cli("backup", "--to", store)
     source.stop()
     for kind, backup in (("file", [file]), ("store", ["--from", store])):
