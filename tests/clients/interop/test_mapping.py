@@ -79,11 +79,13 @@ def test_a_topic_that_is_not_exposed_is_neither_read_nor_written(devices, admin,
     subscriber = devices().start()
     subscriber.subscribe(f"{name}/#", qos=1)
     kafka.produce(name, [Record(b"k", b"secret")])
-    assert devices().start().publish(f"{name}/x", b"mqtt") == 0
+    # Only an explicit `mqtt.access=none` sends the publish to the overflow topic.
+    assert devices().start().publish(f"{name}/x", b"mqtt") == (0 if name == "closed" else 0x87)
     got = subscriber.settled()
     assert b"secret" not in [m.payload for m in got]
     assert [r.value for r in kafka.consume([name])[name]] == [b"secret"]
-    assert f"{name}/x".encode() in [r.key for r in kafka.consume([OVERFLOW])[OVERFLOW]]
+    if name == "closed":
+        assert f"{name}/x".encode() in [r.key for r in kafka.consume([OVERFLOW])[OVERFLOW]]
 
 
 def test_a_read_only_topic_refuses_publishes(devices, admin, kafka):

@@ -435,7 +435,7 @@ def test_acls_decide_who_gets_them(secured):
 
 def test_a_producer_does_not_replace_messages_whose_level_goes_to_the_overflow_topic(secured):
     site, admin, compact = Site(secured, "closed"), AdminClient(secured.librdkafka()), {"cleanup.policy": "compact"}
-    admin.create_topics([NewTopic("closed", 1, config=compact)])["closed"].result(LIMIT_S)
+    admin.create_topics([NewTopic("closed", 1, config={**compact, "mqtt.access": "none"})])["closed"].result(LIMIT_S)
     client = site.connect()
     for topic in ("closed/a", "closed/z"):
         client.store(topic, retain=True)

@@ -262,21 +262,21 @@ def test_levels_past_the_topic_limit_warn_once_and_keep_their_route(make_broker,
     (warning,) = (line for line in broker.log_path.read_text().splitlines() if "overflow" in line)
     assert "fleet" in warning
     assert "created_topics_limit" in warning
-    # Whether its route is recorded by now or not.
+    # The level moves to its new topic, whether its route is recorded by now or not.
     create(broker, "dev99")
     assert fleet.publish("dev99/t", b"2") == 0
-    assert broker.metric("mainstem_mqtt_overflow_total") == 99
+    assert broker.metric("mainstem_mqtt_overflow_total") == 98
     broker.stop()
     broker.settings["mqtt.created.topics.max"] = "100"
     broker.start()
     fleet = connect(broker, "fleet")
     for level in ("dev3", "dev98", "dev99", "dev100", "new"):
         assert fleet.publish(f"{level}/t", b"3") == 0
-    assert broker.metric("mainstem_mqtt_overflow_total") == 4
+    assert broker.metric("mainstem_mqtt_overflow_total") == 3
     broker.stop()
 
 
-def test_a_level_stays_in_the_overflow_topic_after_a_crash(make_broker, connect):
+def test_after_a_crash_a_level_stays_in_the_overflow_topic_unless_its_topic_is_created(make_broker, connect):
     broker = make_broker("lost-routes", {"mqtt.created.topics.max": "0"}, restartable=True)
     fleet, numbers = connect(broker, "fleet"), range(1, 1001)
     fleet.send(b"".join(fleet.publish_packet(f"dev{number:04}/t", b"1", 1, number) for number in numbers))
@@ -287,7 +287,7 @@ def test_a_level_stays_in_the_overflow_topic_after_a_crash(make_broker, connect)
     broker.start()
     create(broker, "dev0999")
     fleet = connect(broker, "fleet")
-    for level, overflowed in (("dev0999", 1), ("dev1000", 2), ("dev", 2)):
+    for level, overflowed in (("dev0999", 0), ("dev1000", 1), ("dev", 1)):
         assert fleet.publish(f"{level}/t", b"2") == 0
         assert broker.metric("mainstem_mqtt_overflow_total") == overflowed, level
     broker.stop()
@@ -303,9 +303,9 @@ def test_levels_past_the_route_limit_are_stored(make_broker, connect):
     writer.join()
     assert broker.metric("mainstem_mqtt_overflow_total") == len(numbers)
     assert len(warnings_of(broker, "fleet")) == 1
-    # Of two new Kafka topics, only the one whose level has never overflowed gets its publishes.
+    # A new Kafka topic gets its publishes, whether its level has overflowed or not.
     for level in ("dev10100", "new"):
         create(broker, level)
         assert fleet.publish(f"{level}/t", b"2") == 0
-        assert broker.metric("mainstem_mqtt_overflow_total") == len(numbers) + 1, level
+        assert broker.metric("mainstem_mqtt_overflow_total") == len(numbers), level
     broker.kill()

@@ -24,12 +24,14 @@ def test_the_test_command_says_where_a_topic_goes_and_why(single):
     level = single.name
     single.add(level + "/{s}/{d}", "--key", "{d}@{s}")
     single.create(f"{level}-table", config={"cleanup.policy": "compact"})
+    single.create(f"{level}-closed", config={"mqtt.access": "none"})
     for name, rule, topic, key, reason in (
         (f"{level}/a/b", "route", single.topic, "b@a", level + "/{s}/{d} is the first route"),
         (f"{level}/a", "default", level, "a", "the first publish creates the topic"),
         (level, "default", level, None, "no route matches"),
         ("/x y/z", "overflow", "mqtt.messages", "/x y/z", "cannot name a Kafka topic"),
-        (f"{level}-table/k", "overflow", "mqtt.messages", f"{level}-table/k", "closed to MQTT"),
+        (f"{level}-table/k", "default", f"{level}-table", "k", "mqtt.access rejects publishes"),
+        (f"{level}-closed/k", "overflow", "mqtt.messages", f"{level}-closed/k", "closed to MQTT"),
     ):
         tested = single.json("test", name)
         assert (tested["rule"], tested["topic"], tested["key"]) == (rule, topic, key)

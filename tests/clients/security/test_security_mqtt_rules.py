@@ -157,12 +157,10 @@ def test_a_kafka_producer_reaches_only_mqtt_topics_that_are_routed_to_its_topic(
     t, moved, producer = site.level, f"{site.level}moved", site.user("producer")
     admin = site.connect()
     admin.store(f"{t}/first")
-    # The level of a compacted topic is routed to the overflow topic for good.
-    create_topic(site, moved, **{"cleanup.policy": "compact"})
+    # A level whose topic is closed at its first publish stays in the overflow topic when the topic is opened.
+    create_topic(site, moved, **{"mqtt.access": "none"})
     admin.store(f"{moved}/first")
-    kafka = AdminClient(site.node.librdkafka())
-    kafka.delete_topics([moved])[moved].result(20)
-    create_topic(site, moved)
+    site.node.cli("topic", "alter", moved, "mqtt.access=both")
     for topic in (t, moved, "mqtt.messages"):
         site.node.allow(f"User:{producer}", "write", "--topic", topic)
     watcher = site.subscriber(ADMIN, f"{t}/#", f"{moved}/#", "victim/#")
@@ -176,6 +174,22 @@ def test_a_kafka_producer_reaches_only_mqtt_topics_that_are_routed_to_its_topic(
     admin.store(f"{t}/end")
     assert {watcher.message().topic, watcher.message().topic} == {f"{moved}/end", f"{t}/end"}
     assert site.skipped() == before + 1
+
+
+def test_a_filter_deny_still_closes_the_overflow_topic_after_its_level_has_moved(site):
+    t, reader = site.level, site.user("reader")
+    site.node.allow(f"User:{reader}", "read", "--topic", "mqtt.messages")
+    site.deny(reader, "read", f"{t}/secret")
+    admin = site.connect()
+    create_topic(site, t, **{"mqtt.access": "none"})
+    admin.store(f"{t}/secret")
+    site.node.cli("topic", "delete", t)
+    create_topic(site, t)
+    admin.store(f"{t}/secret")
+
+    assert f"topic={t} " in site.node.cli("mqtt", "route", "test", f"{t}/secret").stdout
+    check = ("acl", "check", "--principal", f"User:{reader}", "--op", "read", "--topic", "mqtt.messages")
+    assert f"{t}/secret" in site.node.cli(*check, code=None).stdout
 
 
 # === subscribing ===

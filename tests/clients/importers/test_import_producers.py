@@ -1,0 +1,88 @@
+"""After `mainstem import mosquitto`, a Kafka producer's record reaches the subscribers of its topic and key."""
+
+import re
+
+import pytest
+from confluent_kafka import KafkaError, Producer
+
+from harness.broker import free_ports
+from harness.kafka_clients import Confluent
+from harness.operations import LIMIT_S, ask, at, run
+from harness.packet_client import PacketClient
+from harness.records import Record
+from harness.wait import until
+from importers.test_import_mosquitto import Imported, import_mosquitto, listens
+
+
+@pytest.fixture
+def start(tmp_path):
+    """A function that imports a configuration with these lines, and returns the node and its MQTT address."""
+    node, [port] = Imported(tmp_path / "node"), free_ports(1)
+
+    def make(lines=""):
+        conf = tmp_path / "mosquitto.conf"
+        conf.write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\n{lines}")
+        done = import_mosquitto(conf, tmp_path / "node")
+        assert done.returncode == 0, done.stderr
+        node.start()
+        node.ports |= {"admin": node._admin_port(), "kafka": int(re.search(r"Kafka +\S+:(\d+)", node.banner())[1])}
+        until(lambda: listens(port) and node.ready(), "the node is ready")
+        return node, ("127.0.0.1", port)
+
+    yield make
+    node.stop()
+
+
+def test_a_producers_record_arrives_and_publishes_stay_in_one_topic(start, tmp_path):
+    node, address = start()
+    kafka, pump = Confluent(node, tmp_path), PacketClient(address, "pump")
+    pump.subscribe("commands/#", "alarms/#")
+    for topic, record, expected in (
+        ("commands", Record(b"pump", b"by its key"), "commands/pump"),
+        ("commands", Record(b"k", b"by its header", (("mqtt.topic", b"commands/valve"),)), "commands/valve"),
+        ("commands", Record(b"k", b"not as another level", (("mqtt.topic", b"alarms/fire"),)), "commands/k"),
+        ("mqtt", Record(b"commands/pump", b"through the route"), "commands/pump"),
+    ):
+        kafka.produce(topic, [record])
+        assert pump.message()[:2] == (expected, record.value)
+
+    assert PacketClient(address, "backend").publish("commands/pump", b"published") == 0
+    assert pump.message().payload == b"published"
+    assert [record.value for record in kafka.consume(["mqtt"])["mqtt"]] == [b"through the route", b"published"]
+
+
+def test_an_operators_route_for_all_topics_still_hides_such_records(start, tmp_path):
+    node, address = start()
+    kafka = Confluent(node, tmp_path)
+    kafka.produce("commands", [Record(b"pump", b"admitted")])
+    ask(node, "mqtt", "route", "remove", "--filter", "#")
+    ask(node, "mqtt", "route", "add", "--filter", "#", "--topic", "mqtt", "--from-now")
+    kafka.produce("commands", [Record(b"pump", b"hidden")])
+    ask(node, "mqtt", "route", "remove", "--filter", "#")
+    kafka.produce("commands", [Record(b"pump", b"without a route")])
+
+    pump = PacketClient(address, "pump")
+    pump.subscribe("$replay/earliest/commands/pump")
+    assert [pump.message().payload for _ in range(2)] == [b"admitted", b"without a route"]
+
+
+def test_a_filter_deny_binds_a_producer(start, tmp_path):
+    (tmp_path / "acls").write_text("topic read commands/#\ntopic read valves/#\n")
+    node, address = start(f"acl_file {tmp_path}/acls\n")
+    login = ("--config", tmp_path / "node/mainstem.toml")
+    for topic in ("commands", "valves"):
+        ask(node, "topic", "create", topic, *login)
+        ask(node, "acl", "add", "--principal", "User:backend", "--allow", "write", "--topic", topic, *login)
+    ask(node, "acl", "add", "--principal", "User:backend", "--deny", "write", "--mqtt", "valves/main", *login)
+    password = run("user", "add", "backend", *login, *at(node)).stdout.strip()
+    pump = PacketClient(address, "pump")
+    assert pump.subscribe("commands/pump", "valves/main") == [1, 1]
+
+    sasl = {"sasl.mechanism": "PLAIN", "sasl.username": "backend", "sasl.password": password}
+    producer = Producer({"bootstrap.servers": node.bootstrap, "security.protocol": "SASL_PLAINTEXT", **sasl})
+    errors = []
+    for topic, key in (("valves", "main"), ("commands", "pump")):
+        producer.produce(topic, b"close", key, on_delivery=lambda error, _: errors.append(error and error.code()))
+        producer.flush(LIMIT_S)
+    assert errors == [KafkaError.TOPIC_AUTHORIZATION_FAILED, None]
+    assert pump.message()[:2] == ("commands/pump", b"close")
