@@ -50,6 +50,9 @@ pub(super) fn apply_metadata(log: &Log, config: &Config, metadata: &Metadata) {
     if image.feature_level >= FeatureLevel::V4 {
         log.allow_checkpoint_updates();
     }
+    if image.feature_level >= FeatureLevel::V8 {
+        log.allow_dated_points();
+    }
 
     let dynamic = image
         .dynamic_config(BrokerId(config.node_id), "producer.id.expiration.ms")

@@ -167,6 +167,7 @@ impl Log {
             damages: Arc::new(Damages::new(metrics.damaged_segments.clone())),
             checkpoint: checkpoint.clone(),
             producer_expiry: ProducerExpiry::new(env.clock.clone(), expiry_ms(&options)),
+            dates_points: Arc::default(),
             env,
             options,
             files,
@@ -251,6 +252,12 @@ impl Log {
     /// of all partitions. Releases up to 0.3.0 cannot read such a checkpoint.
     pub fn allow_checkpoint_updates(&self) {
         self.inner.checkpoint.allow_updates();
+    }
+
+    /// Lets the log write the time of a segment's last write into recovery points, so that
+    /// [`Partition::last_write_ms`] survives a restart.
+    pub fn allow_dated_points(&self) {
+        self.inner.tools.dates_points.store(true, Ordering::Relaxed);
     }
 
     /// Returns the indexes and caches for reads that select records by label.

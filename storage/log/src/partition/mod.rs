@@ -33,7 +33,10 @@ mod time;
 pub(crate) mod transactions;
 
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -91,6 +94,8 @@ pub(crate) struct Tools {
     /// Limits the threads that read files, since syncs need threads from the same pool.
     pub(crate) readers: Arc<Semaphore>,
     pub(crate) producer_expiry: ProducerExpiry,
+    /// True once recovery points may have the time of the last write.
+    pub(crate) dates_points: Arc<AtomicBool>,
 }
 
 struct PartitionInner {

@@ -59,6 +59,8 @@ pub(crate) struct PointDraft {
     pub(crate) entries: usize,
     /// The lowest and the highest timestamp.
     pub(crate) time_range: (i64, i64),
+    /// The time of the last write. `None` while points may not have it.
+    pub(crate) written_wall_ms: Option<i64>,
     pub(crate) digest: Digest,
     pub(crate) dedupe: ProducerState,
 }
@@ -347,7 +349,7 @@ impl PointDraft {
             created_wall_ms: self.segment.header_wall_ms(max_timestamp),
             digest: digest_of_chunks(&chunks),
         };
-        let written_ms = self.segment.written_wall_ms();
+        let written_ms = self.written_wall_ms;
         let bytes = index_file::encode_point(&header, &chunks, &index, &self.dedupe, written_ms);
 
         let path = self.segment.path.with_extension(paths::SNAPSHOT);

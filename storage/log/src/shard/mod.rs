@@ -14,7 +14,14 @@ mod rounds;
 pub(crate) mod syncer;
 pub(crate) mod writer;
 
-use std::{future::pending, sync::Arc, sync::atomic::Ordering, time::Duration};
+use std::{
+    future::pending,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use mainstem_env::Env;
 use mainstem_record::PartitionId;
@@ -89,6 +96,8 @@ pub(crate) struct ShardCore {
     pub(crate) syncs: SyncQueue,
     pub(crate) intervals: IntervalTimers,
     pub(crate) points: RecoveryPoints,
+    /// See [`Tools::dates_points`].
+    pub(crate) dates_points: Arc<AtomicBool>,
     pub(crate) checkpoint: Arc<Checkpoint>,
     /// `None` until the journal is created.
     pub(crate) journal: Option<Journal>,
@@ -156,6 +165,7 @@ impl ShardCore {
             metrics,
             alarm,
             producer_expiry,
+            dates_points,
             ..
         } = tools.clone();
         let space = SpaceGuard::new(alarm);
@@ -184,6 +194,7 @@ impl ShardCore {
             syncs: SyncQueue::default(),
             intervals: IntervalTimers::default(),
             points,
+            dates_points,
             checkpoint,
             journal: None,
             linger,

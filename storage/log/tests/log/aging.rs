@@ -143,6 +143,24 @@ fn what_was_written_after_the_recovery_point_ages_from_the_start_after_a_crash()
 }
 
 #[test]
+fn last_write_of_an_active_segment_with_old_timestamps_survives_restarts() {
+    run(5, |world| async move {
+        let env = world.process(&world.disk(), 1).env;
+        let (log, partition) = open(&env, spec(Flush::Always)).await;
+        log.allow_dated_points();
+        let written = write(&env, &partition, [5, 6]).await;
+        log.close().await.unwrap();
+
+        for _ in 0..2 {
+            let (log, partition) = open(&env, spec(Flush::Always)).await;
+            let last_write_ms = partition.last_write_ms().unwrap();
+            assert!((written..written + 1000).contains(&last_write_ms));
+            log.close().await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn one_timestamp_in_a_segment_counts_instead_of_its_last_write() {
     run(4, |world| async move {
         let env = world.process(&world.disk(), 1).env;
