@@ -301,18 +301,84 @@ async fn lag_keeps_young_records_and_forces_old_ones() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn active_segment_that_retention_has_passed_is_sealed_and_deleted() {
     let (core, id, partition) = start().await;
-    configure(&core, id, &[("retention.ms", "1000")]).await;
     put(&partition, "old", Some("x"), 5).await;
+    core.maintenance.apply_retention().await;
+    assert_eq!(all(&partition).await.len(), 1, "it was stored just now");
+    assert_eq!(partition.segment_count(), 1);
+
+    // The seal does not renew the segment, so one check deletes it.
+    configure(&core, id, &[("retention.ms", "50")]).await;
+    core.env.sleep(Duration::from_millis(60)).await;
     core.maintenance.apply_retention().await;
     assert_same_chain(&core, id, &partition);
     let ends = partition.ends();
     assert_eq!((ends.log_start, ends.log_end), (Offset(1), Offset(1)));
     // One record that is young keeps its segment.
     put(&partition, "old", Some("x"), 5).await;
-    put(&partition, "young", Some("x"), core.env.wall_ms()).await;
+    put(&partition, "young", Some("x"), core.env.wall_ms() + 600_000).await;
+    core.env.sleep(Duration::from_millis(60)).await;
     core.maintenance.apply_retention().await;
     assert_eq!(partition.ends().log_start, Offset(1));
     assert_eq!(all(&partition).await.len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_compacted_segment_keeps_the_time_at_which_its_last_record_was_stored() {
+    let (core, id, partition) = start().await;
+    let mut stored_ms = None;
+    for value in ["1", "2"] {
+        put(&partition, "k", Some(value), 5).await;
+        stored_ms = partition.last_write_ms();
+        core.env.sleep(Duration::from_millis(10)).await;
+        roll(&core, id).await;
+    }
+
+    configure(&core, id, &[("cleanup.policy", "compact,delete")]).await;
+    let deadline = core.env.now() + Duration::from_secs(20);
+    while !cleaner(&core).round().await && clean_until(&core, id) != Some(Offset(2)) {
+        assert!(core.env.now() < deadline, "nothing is compacted");
+        core.env.sleep(Duration::from_millis(10)).await;
+    }
+
+    let record = core.image().partition(id).cloned().expect("known");
+    let merged = record.segments.front().expect("a segment");
+    assert_eq!((merged.end, merged.stored_ms), (Some(Offset(2)), stored_ms));
+    assert!(stored_ms.is_some());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_short_default_for_tombstones_drops_none_of_an_internal_topic() {
+    let (core, user_id, _) = start().await;
+    let defaults = Command::AlterBrokerConfigs {
+        set: BTreeMap::from([("log.cleaner.delete.retention.ms".to_owned(), "0".to_owned())]),
+        delete: Vec::new(),
+    };
+    core.metadata.propose(defaults).await.expect("applied");
+    let topic = InternalTopic::open(&core, SESSIONS, 1)
+        .await
+        .expect("created");
+    let id = topic.partition_id(PartitionIndex(0));
+    let partition = core.partition(id).expect("open");
+
+    // The first compaction dates the tombstone, and the second may drop it.
+    put(&partition, "ended", None, 5).await;
+    for _ in 0..2 {
+        overwrite(&partition, 5).await;
+        let deadline = core.env.now() + Duration::from_secs(20);
+        while partition.size_bytes() > 1000 {
+            assert!(core.env.now() < deadline, "the history stays");
+            cleaner(&core).round().await;
+            core.env.sleep(Duration::from_millis(10)).await;
+        }
+    }
+    assert_eq!(all(&partition).await[0], (0, "ended".to_owned(), None));
+
+    let retention_ms = |id: PartitionId| {
+        let image = core.image();
+        let topic = image.topic_by_id(id.topic).expect("known");
+        core.topic_config(topic).delete_retention_ms
+    };
+    assert_eq!([retention_ms(id), retention_ms(user_id)], [7_200_000, 0]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -30,6 +30,8 @@ const FLAGS: &[(&str, &str)] = &[
     ("log.retention.check.interval.ms", "500"),
     ("offsets.retention.check.interval.ms", "500"),
     ("mqtt.emqx.topics", "true"),
+    ("offsets.retention.minutes", "10080"),
+    ("mqtt.persistent.client.expiration", "7d"),
 ];
 
 /// What is left of the data that [`Site::fill`] has written.
@@ -53,6 +55,12 @@ const NOTHING: Left = Left {
     offset: false,
     session: false,
     delayed_message: false,
+};
+
+/// A delayed message is due in real time.
+const ALL_BUT_DELAYED: Left = Left {
+    delayed_message: false,
+    ..ALL
 };
 
 struct Site {
@@ -99,6 +107,33 @@ impl Site {
 
     async fn jump(&self, host: HostId, days: i64) {
         self.world.host_clock(host).jump(days * DAY_MS);
+        self.world.clock().sleep(CHECKS).await;
+    }
+
+    /// Restarts all nodes after `days` without power.
+    async fn switch_off_for(&self, days: i64) {
+        self.kill_all();
+        for host in self.nodes.borrow().hosts() {
+            self.world.host_clock(host).jump(days * DAY_MS);
+        }
+        self.start_all().await;
+        self.world.clock().sleep(CHECKS).await;
+    }
+
+    /// Lets time pass that the nodes witness, by a suspend of all machines.
+    async fn suspend_for(&self, hours: u64) {
+        let hosts = self.nodes.borrow().hosts();
+        for host in &hosts {
+            self.world.host_clock(*host).suspend_in_pauses();
+            self.nodes.borrow_mut().pause(*host);
+        }
+        self.world
+            .clock()
+            .sleep(Duration::from_secs(hours * 3600))
+            .await;
+        for host in hosts {
+            self.nodes.borrow_mut().resume(host);
+        }
         self.world.clock().sleep(CHECKS).await;
     }
 
@@ -306,21 +341,95 @@ fn a_node_that_has_run_for_a_moment_distrusts_a_start_with_a_clock_that_is_ahead
 }
 
 #[test]
-fn time_without_power_counts_with_and_without_an_earlier_step() {
+fn a_month_without_power_counts_as_one_day_with_and_without_an_earlier_step() {
     for (count, earlier_days) in [(1, 0), (1, 30), (3, 0)] {
         mainstem_simulation::run(3, |world| async move {
             let site = Site::start(&world, count, &[]).await;
+            let (mut sleeper, _) = Mqtt::connect(&site.door, "sleeper", false).await.unwrap();
+            sleeper.disconnect().await.unwrap();
             site.fill().await;
             site.jump(ONE, earlier_days).await;
-            site.kill_all();
-            for host in 1..=count {
-                world.host_clock(HostId(host)).jump(30 * DAY_MS);
-            }
-            site.start_all().await;
-            site.jump(ONE, 0).await;
-            assert_eq!(site.left().await, NOTHING);
+            // The record of a segment that was active at a crash counts as stored at the restart.
+            site.switch_off_for(0).await;
+
+            site.switch_off_for(30).await;
+            site.switch_off_for(0).await;
+            site.suspend_for(6 * 24 - 1).await;
+            assert_eq!(site.left().await, ALL_BUT_DELAYED);
+
+            // The look at what is left has renewed the device's session.
+            site.suspend_for(2).await;
+            let renewed = Left {
+                session: true,
+                ..NOTHING
+            };
+            assert_eq!(site.left().await, renewed);
+            let (_, has_session) = Mqtt::connect(&site.door, "sleeper", false).await.unwrap();
+            assert!(!has_session);
         });
     }
+}
+
+#[test]
+fn a_small_correction_during_the_wait_does_not_let_the_downtime_count() {
+    for correction_ms in [-60_000, 60_000] {
+        mainstem_simulation::run(3, |world| async move {
+            let flags = [("log.retention.check.interval.ms", "100000")];
+            let site = Site::start(&world, 1, &flags).await;
+            site.fill().await;
+            site.switch_off_for(30).await;
+            world.host_clock(ONE).jump(correction_ms);
+            world.clock().sleep(5 * CHECKS).await;
+            assert_eq!(site.left().await, ALL_BUT_DELAYED);
+        });
+    }
+}
+
+#[test]
+fn a_start_with_a_clock_that_is_ahead_deletes_nothing_however_late_its_correction_is() {
+    mainstem_simulation::run(3, |world| async move {
+        let site = Site::start(&world, 1, &[]).await;
+        site.fill().await;
+        site.switch_off_for(365).await;
+        site.jump(ONE, -365).await;
+        assert_eq!(site.left().await, ALL_BUT_DELAYED);
+
+        site.suspend_for(8 * 24).await;
+        assert_eq!(site.left().await, NOTHING);
+    });
+}
+
+#[test]
+fn time_without_power_counts_in_full_in_a_cluster_that_is_held_at_level_7() {
+    mainstem_simulation::run(3, |world| async move {
+        let site = Site::start(&world, 1, &[("mainstem.feature.level.max", "7")]).await;
+        site.fill().await;
+        site.switch_off_for(30).await;
+        assert_eq!(site.left().await, NOTHING);
+    });
+}
+
+#[test]
+fn a_record_with_an_old_timestamp_ages_from_its_write_and_a_failover_does_not_renew_it() {
+    mainstem_simulation::run(18, |world| async move {
+        let site = Site::start(&world, 3, &[]).await;
+        let (host, mut producer) = site.create(3, &[]).await;
+        let timestamp = world.clock().wall_ms() - 30 * DAY_MS;
+        let batch = kafka::batch(&["on".to_owned()], None, timestamp);
+        producer.send_batch(TOPIC, -1, batch).await.unwrap();
+        assert_eq!(producer.produced().await.unwrap().0, NONE);
+
+        site.suspend_for(4 * 24).await;
+        site.nodes.borrow_mut().kill(host);
+        world.clock().sleep(CHECKS).await;
+        site.start_all().await;
+
+        for (hours, log_start) in [(3 * 24 - 1, 0), (2, 1)] {
+            site.suspend_for(hours).await;
+            let mut leader = Kafka::leading(&site.door, TOPIC, &[]).await.unwrap();
+            assert_eq!(leader.log_start(TOPIC).await.unwrap(), log_start);
+        }
+    });
 }
 
 #[test]
