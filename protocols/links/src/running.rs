@@ -503,7 +503,7 @@ impl Running {
         skipped.await.is_ok()
     }
 
-    /// Records that the remote denies a part of `--in`. `None` clears the denial.
+    /// Records that `--in` is denied or blocked, while `--out` goes on. `None` clears the denial.
     pub(crate) fn note_denial(&self, denial: Option<Failure>) {
         let mut condition = self.condition.lock();
         if let Some(Failure { reason, .. }) = &denial
@@ -512,6 +512,13 @@ impl Running {
             tracing::warn!(link = %self.name, %reason, "link is denied its inbound topics; retrying");
         }
         condition.denial = denial;
+    }
+
+    /// Records that an MQTT remote has granted all of `--in`. The link may still be blocked at a
+    /// message that has arrived before the SUBACK.
+    pub(crate) fn note_subscribed(&self) {
+        let mut condition = self.condition.lock();
+        condition.denial.take_if(|denial| denial.record.is_none());
     }
 
     /// Records that the message with this sequence has to be resent on the same connection.

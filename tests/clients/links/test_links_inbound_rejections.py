@@ -79,16 +79,17 @@ def test_outbound_messages_go_on_while_an_inbound_one_is_blocked(broker, cli, tm
         wait_stored(broker, "down", ["behind"])
 
 
-def test_inbound_messages_are_stored_once_while_an_outbound_one_is_blocked(broker, cli, tmp_path):
+def test_inbound_messages_get_through_while_an_outbound_one_is_blocked(broker, cli, tmp_path):
     with mosquitto(tmp_path, "message_size_limit 1000") as remote:
-        cli.run("link", "add", "once", "--url", url(remote), "--in", "commands", "--out", "pictures", "--paused")
-        publish_all(remote, "commands", numbers(5))
+        cli.run("link", "add", "once", "--url", url(remote), "--in", "commands", "--out", "pictures")
         publish_all(broker, "pictures", [LARGE])
-        cli.run("link", "resume", "once")
+        wait_blocked(broker, "once")
+        publish_all(remote, "commands", ["first"])
+        until(lambda: "first" in stored(broker, "commands"), "a retry brings the command")
         wait_blocked(broker, "once")
         cli.run("link", "skip", "once")
         publish_all(remote, "commands", ["last"])
-        wait_stored(broker, "commands", [*numbers(5), "last"])
+        wait_stored(broker, "commands", ["first", "last"])
 
 
 def test_a_qos_0_message_that_the_remote_would_not_resend_does_not_block(broker, cli, tmp_path):
@@ -139,7 +140,9 @@ def test_a_message_of_4_mb_is_set_aside_and_one_of_16_mb_blocks(broker, cli, tmp
 
 
 @pytest.mark.parametrize(
-    ("suffix", "properties"), [("/a", b"\x26\0\1k\0\1\n"), ("/a", b"\x01\x07"), ("/\t", b"")], ids=["user", "format", "topic"]
+    ("suffix", "properties"),
+    [("/a", b"\x26\0\1k\0\1\n"), ("/a", b"\x01\x07"), ("/\t", b"")],
+    ids=["user", "format", "topic"],
 )
 def test_an_invalid_message_is_set_aside_and_skip_frees_its_topic(broker, cli, suffix, properties):
     name = f"invalid{len(properties)}"
@@ -160,11 +163,14 @@ def test_an_invalid_message_is_set_aside_and_skip_frees_its_topic(broker, cli, s
 
 @pytest.mark.parametrize(
     ("settings", "obstacle"),
-    [({"mainstem.feature.level.max": 7}, "feature level 8"), ({"mainstem.link.set.aside.max.bytes": 4096}, "max.bytes")],
+    [
+        ({"mainstem.feature.level.max": 7}, "feature level 8"),
+        ({"mainstem.link.set.aside.max.bytes": 4096}, "max.bytes"),
+    ],
     ids=["level", "bound"],
 )
 def test_a_message_that_cannot_be_set_aside_blocks(make_broker, tmp_path, settings, obstacle):
-    node = make_broker(f"inbound-{tmp_path.name[-8:]}-{len(obstacle)}", SMALL_PACKETS | settings)
+    node = make_broker(f"inbound-obstacle-{len(obstacle)}", SMALL_PACKETS | settings)
     with mosquitto(tmp_path) as remote:
         CommandLine(node).run("link", "add", "down", "--url", url(remote), "--in", "down", *SET_ASIDE)
         publish_all(remote, "down", ["a", LARGE, "b"])
@@ -191,7 +197,8 @@ def test_a_retried_message_does_not_replace_a_newer_value_of_a_two_way_topic(bro
         cli.run("link", "retry", "both")
         wait_set_aside(broker, "both", {})
         assert stored(broker, "both").count(LARGE) == 2
-        assert retained(broker, "both/#") == retained(remote, "both/#") == {"both/replaced": "newer", "both/kept": LARGE}
+        expected = {"both/replaced": "newer", "both/kept": LARGE}
+        assert retained(broker, "both/#") == retained(remote, "both/#") == expected
 
 
 def test_a_kafka_record_is_set_aside_with_the_later_ones_of_its_key(broker, make_broker):

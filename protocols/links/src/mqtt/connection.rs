@@ -77,6 +77,9 @@ pub(super) struct Connection<'a> {
     address: &'a str,
     /// Whether the remote has answered the first subscriptions. Nothing is published before that.
     is_set_up: bool,
+    /// The number of receipts that precede the first publish. A remote may close the connection at
+    /// a rejected message, and would resend its unacknowledged messages at each retry of that one.
+    receipts_due: usize,
     silent_ticks: u32,
     /// The arrival time of the last packet other than PINGRESP, or of a part of a packet.
     progress_at: Duration,
@@ -173,6 +176,7 @@ impl<'a> Connection<'a> {
             contests,
             address: &remote.hosts[session.place],
             is_set_up: false,
+            receipts_due: 0,
             silent_ticks: 0,
             progress_at: remote.env.now(),
             moved_at: Duration::ZERO,
@@ -207,7 +211,7 @@ impl<'a> Connection<'a> {
             self.outbound.check_blocked()?;
             self.report_transit();
 
-            let may_publish = self.is_set_up && !self.is_writing;
+            let may_publish = self.is_set_up && self.receipts_due == 0 && !self.is_writing;
             let room = if may_publish { self.outbound.room() } else { 0 };
             alarm.set(link, self.due_at(may_publish), now);
             self.charge_inbound();
@@ -243,6 +247,19 @@ impl<'a> Connection<'a> {
                 tokio::task::yield_now().await;
             }
         }
+    }
+
+    /// Waits briefly until the messages that have arrived are stored.
+    pub(super) async fn await_receipts(&mut self) {
+        let link = self.link;
+        let all = async {
+            while self.storing.0 > 0
+                && let Some(receipt) = self.receipts.recv().await
+            {
+                self.answer(receipt);
+            }
+        };
+        let _ = link.remote.env.timeout(FINISH_WAIT, all).await;
     }
 
     /// Acknowledges the stored messages if the connection still works, so that the remote does not
@@ -331,6 +348,9 @@ impl<'a> Connection<'a> {
         if !self.is_set_up && self.subscriptions.is_settled() {
             self.is_set_up = true;
             self.link.connected(self.address);
+            if self.outbound.is_single() {
+                self.receipts_due = self.storing.0;
+            }
         }
         if self.is_writing {
             return;
@@ -461,6 +481,7 @@ impl<'a> Connection<'a> {
         let mut next = Some(first);
         while let Some(Receipt { ack, bytes }) = next {
             self.storing = (self.storing.0 - 1, self.storing.1 - bytes);
+            self.receipts_due = self.receipts_due.saturating_sub(1);
             if let Some((kind, id)) = ack {
                 acknowledge(kind, id, &self.terms, &mut self.answers);
             }

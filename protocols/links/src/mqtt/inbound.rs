@@ -37,6 +37,8 @@ pub(super) const QUEUE_MAX: usize = 1024;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// After this long without storing a message, the link reports the error and reconnects.
 const RETRY_FOR: Duration = Duration::from_secs(20);
+/// The time for which `--out` goes on after `--in` is blocked, before the link reconnects.
+const BLOCKED_PAUSE: Duration = Duration::from_secs(15);
 
 /// The acknowledgement that is due once a message is stored, set aside or skipped.
 #[derive(Clone, Copy)]
@@ -206,20 +208,65 @@ pub(super) async fn store(
             let sizes = batch.iter().map(|arrival| arrival.receipt.bytes);
             let count = sizes.take_while(|bytes| link.pace.admit(*bytes)).count();
 
-            let admitted = batch.drain(..count).collect();
-            if let Err(failure) = store_admitted(link, contests, admitted, &receipts).await {
+            let mut admitted = batch.drain(..count).collect();
+            let Err(failure) = store_admitted(link, contests, &mut admitted, &receipts).await
+            else {
+                continue;
+            };
+            if failure.record.is_none() || link.remote.spec.out.is_empty() {
                 return failure;
             }
+
+            admitted.append(&mut batch);
+            return Box::pin(stay_blocked(link, failure, admitted, arrivals, receipts)).await;
         }
     }
     Failure::retry("the connection has ended")
 }
 
-/// Stores the messages that the rate limits have admitted, and issues their receipts.
+/// Keeps the connection open for `--out` while `--in` is blocked at a message. Closing at once would
+/// lose the acknowledgements of outbound messages, which each attempt would then send again. The
+/// inbound messages get no acknowledgement, so the remote resends them on the next connection.
+async fn stay_blocked(
+    link: &Running,
+    failure: Failure,
+    mut unstored: Vec<Arrival>,
+    mut arrivals: mpsc::Receiver<Arrival>,
+    receipts: mpsc::Sender<Receipt>,
+) -> Failure {
+    let discard = async {
+        loop {
+            for Arrival { receipt, .. } in unstored.drain(..) {
+                let _ = receipts.try_send(Receipt {
+                    ack: None,
+                    ..receipt
+                });
+            }
+            if arrivals.recv_many(&mut unstored, QUEUE_MAX).await == 0 {
+                return;
+            }
+        }
+    };
+
+    link.note_denial(Some(failure.clone()));
+    tokio::select! {
+        biased;
+        is_skipped = link.rest(BLOCKED_PAUSE) => {
+            if is_skipped {
+                return Failure::retry("an operator has skipped a message");
+            }
+        }
+        () = discard => {}
+    }
+    failure
+}
+
+/// Stores the messages that the rate limits have admitted, and issues their receipts. After a
+/// failure, `batch` holds the messages that have no receipt.
 async fn store_admitted(
     link: &Running,
     contests: &Contests,
-    mut batch: Vec<Arrival>,
+    batch: &mut Vec<Arrival>,
     receipts: &mpsc::Sender<Receipt>,
 ) -> Result<(), Failure> {
     let env = &link.remote.env;
@@ -233,7 +280,7 @@ async fn store_admitted(
     let mut progress_at = env.now();
     while !batch.is_empty() {
         let resolved = match &mut two_way {
-            Some(state) => Box::pin(conflicts::resolve(link, contests, state, &mut batch)).await,
+            Some(state) => Box::pin(conflicts::resolve(link, contests, state, batch)).await,
             None => Ok(false),
         };
         // The other addresses must get a deletion even if this node fails right after
@@ -243,7 +290,7 @@ async fn store_admitted(
         }
 
         let (done, error) = match resolved {
-            Ok(_) => Box::pin(append_or_set_aside(link, &mut set_aside, &mut batch)).await?,
+            Ok(_) => Box::pin(append_or_set_aside(link, &mut set_aside, batch)).await?,
             Err(error) => (0, Some(error)),
         };
         for arrival in batch.drain(..done) {

@@ -69,6 +69,9 @@ pub(crate) async fn run(link: &Running, memory: &mut ReconnectState) -> Failure 
             Err(failure) => return failure,
         }
         link.outbox.rewind();
+        if next.is_ok() {
+            link.note_denial(None);
+        }
     }
 }
 
@@ -99,13 +102,25 @@ async fn serve(
     let (stored, receipts) = mpsc::channel(inbound::QUEUE_MAX);
     let contests = Contests::default();
     let mut connection = Connection::new(link, session, memory, &contests, arrived, receipts);
+    let mut storing = Box::pin(inbound::store(link, &contests, arrivals, stored));
     let ended = tokio::select! {
         biased;
-        Err(failure) = connection.run() => Err(failure),
-        failure = inbound::store(link, &contests, arrivals, stored) => Err(failure),
+        Err(failure) = connection.run() => {
+            // Each attempt of a blocked link would otherwise store the same inbound messages again.
+            if failure.is_blocked {
+                tokio::select! {
+                    biased;
+                    () = connection.await_receipts() => {}
+                    _ = &mut storing => {}
+                }
+            }
+            Err(failure)
+        }
+        failure = &mut storing => Err(failure),
         session = returned, if is_at_standby => Ok(session),
     };
 
+    drop(storing);
     connection.finish().await;
     ended
 }

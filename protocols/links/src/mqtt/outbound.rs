@@ -139,7 +139,8 @@ impl<'a> Outbound<'a> {
         self.releasing > 0
     }
 
-    fn is_single(&self) -> bool {
+    /// Whether messages are sent one at a time, because the remote has rejected one.
+    pub(super) fn is_single(&self) -> bool {
         self.closes.single_until > 0 && self.link.outbox.first_sequence() < self.closes.single_until
     }
 

@@ -224,7 +224,7 @@ impl<'a> Subscriptions<'a> {
         self.due_at = (!self.denied.is_empty()).then_some(now + DENIED_PAUSE);
         if self.denied.is_empty() && self.postponed.is_none() {
             *self.closes = 0;
-            self.link.note_denial(None);
+            self.link.note_subscribed();
         }
     }
 
