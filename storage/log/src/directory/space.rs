@@ -125,9 +125,9 @@ impl SpaceGuard {
         self.free >= limit
     }
 
-    /// Returns true if more than `bytes` are free.
-    pub(crate) fn has_more_than(&self, bytes: u64) -> bool {
-        self.free > bytes
+    /// Returns the estimated free bytes, which are nearly `u64::MAX` if the space is not watched.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.free
     }
 
     /// Counts an append of about `bytes`.

@@ -25,6 +25,9 @@ const COUNTED_MS_MIN: u64 = 1_000;
 const RESERVED_BYTES_MIN: u64 = 1 << 20;
 const RESERVED_BYTES_MAX: u64 = 64 << 20;
 const RESERVED_PART: u64 = 2;
+/// A preallocation also takes at most the free space divided by this number. A leader with a larger
+/// disk chooses the size of a follower's segments, and half of one could fill the follower's disk.
+const FREE_PART: u64 = 16;
 
 /// The preallocated disk space and the growth rate of a segment.
 struct Preallocation {
@@ -96,9 +99,9 @@ impl Active {
     }
 
     /// Preallocates disk space beyond the next `bytes`, if the segment grows fast.
-    pub(crate) fn reserve(&mut self, bytes: usize, now: Duration) {
+    pub(crate) fn reserve(&mut self, bytes: usize, free_bytes: u64, now: Duration) {
         let end = self.position + bytes as u64;
-        if let Some(range) = self.room.take(self.position..end, now) {
+        if let Some(range) = self.room.take(self.position..end, free_bytes, now) {
             self.file.reserve(range.start, range.end - range.start);
         }
     }
@@ -135,7 +138,7 @@ impl Preallocation {
     }
 
     /// Returns the range to preallocate before `next` is written, if any.
-    fn take(&mut self, next: Range<u64>, now: Duration) -> Option<Range<u64>> {
+    fn take(&mut self, next: Range<u64>, free_bytes: u64, now: Duration) -> Option<Range<u64>> {
         if next.end <= self.end {
             return None;
         }
@@ -144,6 +147,7 @@ impl Preallocation {
         let expected = next.end.saturating_sub(from).saturating_mul(RESERVED_MS) / ms;
         let ahead = expected
             .min(next.end / RESERVED_PART)
+            .min(free_bytes / FREE_PART)
             .min(RESERVED_BYTES_MAX);
         let is_worth_it = ahead >= RESERVED_BYTES_MIN;
         if is_worth_it || ms >= RESERVED_MS {
@@ -204,7 +208,7 @@ mod tests {
         let mut now = from;
         while now < from + Duration::from_secs(seconds) {
             let next = position..position + WRITE_BYTES;
-            if let Some(given) = room.take(next.clone(), now) {
+            if let Some(given) = room.take(next.clone(), u64::MAX, now) {
                 assert!(given.start >= next.start && given.end > next.end);
                 asked += 1;
                 most = most.max(given.end - next.end);
@@ -213,6 +217,15 @@ mod tests {
             now += pause;
         }
         (asked, most)
+    }
+
+    #[test]
+    fn preallocation_leaves_most_of_the_free_space() {
+        let end = 100 << 20;
+        let take = |free_bytes| Preallocation::behind(0).take(0..end, free_bytes, Duration::ZERO);
+
+        assert_eq!(take(64 << 20), Some(0..end + (4 << 20)));
+        assert_eq!(take(8 << 20), None);
     }
 
     #[test]

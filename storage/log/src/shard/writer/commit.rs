@@ -44,7 +44,7 @@ impl Writer {
         self.classify_staged(core);
         if !self.staged.batches.is_empty() {
             core.health.activity.writes.begin(1);
-            let written = self.write_batches(core.now);
+            let written = self.write_batches(core.space.free_bytes(), core.now);
             core.health.activity.end_write(written.is_ok());
             if let Err(error) = written {
                 self.unwind(core, &error);
@@ -62,12 +62,12 @@ impl Writer {
         bytes
     }
 
-    fn write_batches(&mut self, now: Duration) -> io::Result<()> {
+    fn write_batches(&mut self, free_bytes: u64, now: Duration) -> io::Result<()> {
         let active = self
             .active
             .as_mut()
             .expect("appends are staged only while there is an active segment");
-        active.reserve(self.staged.bytes, now);
+        active.reserve(self.staged.bytes, free_bytes, now);
 
         let mut position = active.position;
         let mut next = active.next;

@@ -131,7 +131,7 @@ impl Writer {
         }
 
         let required = self.shared.required_free_bytes.load(Ordering::Relaxed);
-        required > 0 && !core.space.has_more_than(required)
+        required > 0 && core.space.free_bytes() <= required
     }
 
     /// Returns the approximate number of staged bytes.
