@@ -70,6 +70,9 @@ def test_scarce_space_ends_the_pause_of_the_cleaner_and_the_delay_of_deletions(s
 
 
 def test_the_disk_share_takes_the_oldest_records_of_the_largest_topic(small):
+    small.kill()
+    small.settings = {**small.settings, "mqtt.created.topics.disk.percent": 20}
+    small.start()
     pictures = [os.urandom(MIB // 2) for _ in range(170)]
     with connect(small, "device") as device:
         device.publish("cmd/valve", b"close")
