@@ -3050,7 +3050,8 @@ components:
       description: >-
         The figures are null if the link's node did not answer, and a lag also if it is not known. Counts begin when the
         link comes to that node. The keys of `skipped` are `retention`, `corrupt`, `too_large`, `invalid`, `expired`,
-        `not_authorized`, `operator`, `loop`, `max_age` and `not_connected`. `address` is present while the link is logged in,
+        `not_authorized`, `operator`, `loop`, `max_age`, `not_connected` and `maybe_missed`.
+        `address` is present while the link is logged in,
         `session_expiry_seconds` if the remote limits its session, `lost_sessions` once the remote has lost that session,
         `stalled_seconds` once it has had records for 60 s without progress, and `set_aside` while it has set-aside
         messages. `set_aside_topics` has those of the first 100 topics that the caller may see.

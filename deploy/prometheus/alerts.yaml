@@ -541,8 +541,8 @@ groups:
       - alert: MainstemLinkSkipped
         expr: |
           sum by (job, namespace, link, reason) (
-            increase(mainstem_link_skipped_total{reason!~"expired|operator|max_age|not_connected"}[1h]) > 0
-            or (mainstem_link_skipped_total{reason!~"expired|operator|max_age|not_connected"} > 0 unless mainstem_link_skipped_total offset 1h)
+            increase(mainstem_link_skipped_total{reason!~"expired|operator|max_age|not_connected|maybe_missed"}[1h]) > 0
+            or (mainstem_link_skipped_total{reason!~"expired|operator|max_age|not_connected|maybe_missed"} > 0 unless mainstem_link_skipped_total offset 1h)
           )
         labels:
           severity: critical

@@ -17,7 +17,7 @@ use mainstem_broker_core::{
     coordinator::{Batch, KeyValue, ReplayRecord, StateLog},
     core::leads_since,
 };
-use mainstem_broker_mapping::{Message, MessageProperties, QoS, first_offset};
+use mainstem_broker_mapping::{Message, MessageProperties, QoS, first_offset, matches_whole_topic};
 use mainstem_broker_mqtt_base::{PublishError, is_guarded_certificate, is_readable, partitions_of};
 use mainstem_broker_mqtt_retained::{Retained, RetainedEntry};
 use mainstem_broker_mqtt_routes::Router;
@@ -221,6 +221,13 @@ impl LinkView {
     /// if the link must read every record.
     pub fn labels(&self, topic: &Topic) -> Option<&mainstem_log::LabelFilters> {
         self.read_filters.labels(topic)
+    }
+
+    /// Whether one of the link's filters matches every record of a topic.
+    pub fn matches_whole_topic(&self, image: &Image, topic: &Topic) -> bool {
+        self.filters
+            .iter()
+            .any(|filter| matches_whole_topic(image, filter, topic))
     }
 
     /// Whether this node's metadata of version `known` has every change of MQTT routes that

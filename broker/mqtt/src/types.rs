@@ -13,7 +13,8 @@ pub struct ConnectRequest {
     /// True to discard any earlier session (Clean Start, or Clean Session of MQTT 3).
     pub clean_start: bool,
     /// The seconds that the session outlives the connection. 0 ends the session with the
-    /// connection, and `u32::MAX` never ends it. Capped at `mqtt.max.session.expiry.interval`.
+    /// connection, and `u32::MAX` never ends it. For MQTT 5 it is capped at
+    /// `mqtt.max.session.expiry.interval`.
     pub session_expiry_s: u32,
     /// Whether the client speaks MQTT 5.
     pub v5: bool,

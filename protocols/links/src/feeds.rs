@@ -457,6 +457,18 @@ impl Feeds {
         }
     }
 
+    /// Returns the reason under which the link skips deleted records of a partition. They are a
+    /// known loss only if the link takes all of their topic.
+    fn reason_for_deleted(&self, image: &Image, id: PartitionId) -> Skip {
+        if let Some(view) = &self.selection.view
+            && let Some(topic) = image.topic_by_id(id.topic)
+            && !view.matches_whole_topic(image, topic)
+        {
+            return Skip::MaybeMissed;
+        }
+        Skip::Retention
+    }
+
     async fn read(&self, image: &Image, Fetch { from, end, reader }: Fetch, link: &Running) {
         let id = from.partition;
         let offset = from.offset;
@@ -500,14 +512,14 @@ impl Feeds {
                     items.push(Item::Lost(
                         from.clone(),
                         next,
-                        Skip::Retention,
+                        self.reason_for_deleted(image, id),
                         removed.unsigned_abs(),
                     ));
                 }
                 Some((items, next))
             }
             Err(ReadError::OutOfRange { log_start, .. }) if log_start > offset => {
-                lost(log_start, Skip::Retention)
+                lost(log_start, self.reason_for_deleted(image, id))
             }
             Err(ReadError::Damaged { end, .. }) => lost(end.max(offset.next()), Skip::Corrupt),
             _ => None,

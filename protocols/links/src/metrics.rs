@@ -31,6 +31,8 @@ pub(crate) enum Skip {
     MaxAge,
     /// The message is live, and was published before the link's present connection.
     NotConnected,
+    /// The record was deleted before the link could read it, and may not have matched its filters.
+    MaybeMissed,
 }
 
 pub(crate) struct Metrics {
@@ -62,7 +64,7 @@ pub(crate) struct Counters {
 
 impl Skip {
     /// The metric labels, in the order of the variants.
-    const LABELS: [&str; 10] = [
+    const LABELS: [&str; 11] = [
         "retention",
         "corrupt",
         "too_large",
@@ -73,6 +75,7 @@ impl Skip {
         "loop",
         "max_age",
         "not_connected",
+        "maybe_missed",
     ];
 }
 

@@ -138,7 +138,7 @@ def test_retention_that_overtakes_a_link_is_counted(broker, cli, tmp_path):
     with mosquitto(tmp_path) as remote, device(remote) as there:
         there.subscribe("short")
         publish_all(broker, "short", ["x" * 100_000] * 30 + ["kept"])
-        cli.run("link", "add", "short", "--url", url(remote), "--out", "short", "--from", "earliest", "--paused")
+        cli.run("link", "add", "short", "--url", url(remote), "--out", "short/#", "--from", "earliest", "--paused")
         Api(broker).post("/records/delete", topic="short", before={"offset": 30})
         cli.run("link", "resume", "short")
         there.expect_payloads(b"kept")
