@@ -182,6 +182,17 @@ fn golden_seal() {
                 digest: 3,
             }],
         },
+        SealAnswer::Digests {
+            member: MEMBER,
+            answers: vec![DigestOf {
+                segment: SEGMENT,
+                end: Offset(1),
+                bytes: 2,
+                max_timestamp: TimestampMs(-1),
+                stored_ms: Some(4),
+                digest: 3,
+            }],
+        },
     ];
     pin!(golden, SealAnswer, answers);
     golden.check(env!("CARGO_MANIFEST_DIR"), "seal");
