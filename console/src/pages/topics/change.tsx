@@ -53,8 +53,8 @@ function AddPartitions({ topic: { name, partitions } }: { topic: Topic }) {
   return (
     <Change label="Add partitions" submit="Add" run={run}>
       <p>
-        Partitions cannot be removed again. A key or an MQTT topic may then go to another partition, so that its new
-        records can be read before its older ones.
+        Partitions cannot be removed again. A key may then go to another partition, so a Kafka consumer can read its new
+        records before its older ones. MQTT subscribers still get each topic in order.
       </p>
       <Input
         label="New total"
