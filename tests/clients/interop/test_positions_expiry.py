@@ -8,7 +8,7 @@ from confluent_kafka import Consumer, TopicPartition
 
 from harness.api import Api
 from harness.command_line import CommandLine
-from harness.mqtt_link import wait_drained
+from harness.mqtt_link import publish_all, wait_drained
 from harness.packet_client import CONNACK, PacketClient, PacketConnection, connect_packet
 from harness.scripted_remote import ScriptedRemote
 from harness.suspend import Calendar
@@ -282,11 +282,11 @@ def test_a_link_reports_a_loss_only_if_it_takes_the_whole_topic(make_broker, out
         wait_drained(node, "site")
         cli.text("link", "pause", "site")
         until(lambda: node.metric("mainstem_link_paused"), "the link is paused", LIMIT_S)
-        for _ in range(5):
-            publish(node, "commands/valve")
+        # More than a paused link reads ahead.
+        publish_all(node, "commands/pump", ["x" * 50_000] * 40)
         delete_records(node, "commands", -1)
 
         cli.text("link", "resume", "site")
         publish(node, "commands/pump", "close")
         remote.wait_for("commands/pump", "close")
-        assert wait_drained(node, "site")["skipped"] == {reason: 5}
+        assert list(wait_drained(node, "site")["skipped"]) == [reason]
