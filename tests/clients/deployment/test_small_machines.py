@@ -23,11 +23,11 @@ BRISK = {"log.retention.check.interval.ms": 200, "log.cleaner.backoff.ms": 200, 
 
 @pytest.fixture
 def small(tmp_path):
-    """A node on a disk of 400 MiB."""
+    """A node on a disk of 400 MiB, whose disk share also deletes acknowledged records."""
     if why := disk.unavailable():
         pytest.skip(why)
     volume = disk.Disk(tmp_path, size=400 * MIB)
-    node = Broker(tmp_path / "node", BRISK)
+    node = Broker(tmp_path / "node", {**BRISK, "mqtt.created.topics.disk.percent": 20})
     node.data_dir = volume.root / "data"
     try:
         yield node.start()
@@ -70,9 +70,6 @@ def test_scarce_space_ends_the_pause_of_the_cleaner_and_the_delay_of_deletions(s
 
 
 def test_the_disk_share_takes_the_oldest_records_of_the_largest_topic(small):
-    small.kill()
-    small.settings = {**small.settings, "mqtt.created.topics.disk.percent": 20}
-    small.start()
     pictures = [os.urandom(MIB // 2) for _ in range(170)]
     with connect(small, "device") as device:
         device.publish("cmd/valve", b"close")

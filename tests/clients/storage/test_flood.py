@@ -23,6 +23,7 @@ LIMIT_S = 120
 MIB = 1 << 20
 PICTURE = os.urandom(MIB // 4)
 WINDOW = 16
+DELETED = "mainstem_log_disk_share_deleted_bytes_total"
 REJECTED = "mainstem_log_appends_refused_total"
 COMMAND = "mainstem topic alter camera retention.bytes=SIZE"
 
@@ -156,7 +157,19 @@ def test_a_flood_waits_and_loses_nothing_until_its_topic_is_limited(node):
 
     assert not is_held(node)
     assert node.metric("mainstem_log_out_of_space", topic="camera") == 0
-    assert node.metric("mainstem_log_disk_share_deleted_bytes_total") == 0
+    assert node.metric(DELETED) == 0
+
+
+def test_the_share_removes_only_qos_0_messages(node):
+    acknowledged = [b"%08d" % number + PICTURE for number in range(48 * MIB // len(PICTURE))]
+    with connect(node, "camera") as camera:
+        for number, payload in enumerate(acknowledged):
+            if number < 40:
+                camera.publish("camera/preview", PICTURE, qos=0)
+            assert camera.publish("camera/1", payload) == 0
+
+    until(lambda: node.metric(DELETED) >= 40 * len(PICTURE), "the share removes the previews", LIMIT_S)
+    assert [record[-1] for record in records(node, "camera")] == acknowledged
 
 
 def test_retained_publishes_wait_too_and_resume_when_the_disk_has_room(node):
