@@ -104,7 +104,8 @@ async fn refresh_lag(core: Arc<Core>, groups: Groups, total: IntGaugeVec, by_top
     let mut shares = BTreeMap::<String, Vec<ShareOffset>>::new();
     loop {
         let ids = groups.share_group_ids();
-        shares.retain(|id, _| ids.binary_search(id).is_ok());
+        let reported: HashSet<&String> = ids.iter().collect();
+        shares.retain(|id, _| reported.contains(id));
         let share_count = ids.len();
         let reading = Box::pin(read_shares(&groups, ids, &mut shares));
         let _ = core.env.timeout(REFRESH_INTERVAL, reading).await;
