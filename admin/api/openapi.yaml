@@ -2421,11 +2421,11 @@ components:
         offset: {type: integer}}
 
     MqttRoute:
-      description: A null `key` is the whole MQTT topic.
+      description: A null `key` is the whole MQTT topic. Only the route of an import has `admits_producers`.
       type: object
       required: [filter, topic, key, partitions, from_now]
       properties: {filter: {type: string}, topic: {type: string}, key: {type: [string, 'null']},
-        partitions: {type: integer}, from_now: {type: boolean}}
+        partitions: {type: integer}, from_now: {type: boolean}, admits_producers: {type: boolean}}
     NewMqttRoute:
       type: object
       additionalProperties: false

@@ -66,6 +66,14 @@ def test_an_operators_route_for_all_topics_still_hides_such_records(start, tmp_p
     assert [pump.message().payload for _ in range(2)] == [b"admitted", b"without a route"]
 
 
+def test_an_export_warns_that_it_leaves_out_the_mark(start):
+    node, _ = start()
+    assert "the imported route # admits producers" in run("export", *at(node)).stderr
+    ask(node, "mqtt", "route", "remove", "--filter", "#")
+    ask(node, "mqtt", "route", "add", "--filter", "#", "--topic", "mqtt")
+    assert "admits producers" not in run("export", *at(node)).stderr
+
+
 def test_a_filter_deny_binds_a_producer(start, tmp_path):
     (tmp_path / "acls").write_text("topic read commands/#\ntopic read valves/#\n")
     node, address = start(f"acl_file {tmp_path}/acls\n")

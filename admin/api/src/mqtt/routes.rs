@@ -44,6 +44,9 @@ pub struct MqttRoute {
     pub key: Option<String>,
     pub partitions: i32,
     pub from_now: bool,
+    /// True for the route of an import, which hides no producer's record in another Kafka topic.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub admits_producers: bool,
 }
 
 /// The answer of `/mqtt/routes/test`.
@@ -68,6 +71,7 @@ impl From<RouteInfo> for MqttRoute {
             key: route.key,
             partitions: route.partitions,
             from_now: route.from_now,
+            admits_producers: route.admits_producers,
         }
     }
 }

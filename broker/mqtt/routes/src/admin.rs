@@ -58,6 +58,8 @@ pub struct RouteInfo {
     pub partitions: i32,
     /// True if the route was added regardless of stored data.
     pub from_now: bool,
+    /// See [`MqttRoute::admits_producers`].
+    pub admits_producers: bool,
 }
 
 pub(super) fn invalid(message: impl Into<String>) -> AdminError {
@@ -95,6 +97,7 @@ impl RouteInfo {
             key: route.pattern.key_template().map(str::to_owned),
             partitions: present.unwrap_or(route.partitions),
             from_now: route.from_now,
+            admits_producers: route.admits_producers,
         }
     }
 }
