@@ -55,7 +55,7 @@ CASES += [
     if path.name == "one-node-killed.tar.xz"
 ]
 # The nodes stopped at once, and the last one had no replicas left to store the end of its client's connection.
-UNSTORED_END = {FIXTURES / release / "three-nodes-stopped.tar.xz" for release, level in LEVELS.items() if level >= 4}
+UNSTORED_END = {FIXTURES / release / "three-nodes-stopped.tar.xz" for release in ("47fa2cc3", "261a0db0", "f1abdd5b")}
 
 
 def test_every_release_has_its_fixtures():
