@@ -211,7 +211,7 @@ def test_the_longest_client_id_does_not_stop_a_listing(single):
 
 def test_text_of_users_cannot_control_a_terminal(single):
     single.client('odd a=b "\u202e').publish("odd/\u202e", b"a\nb\x1b[2J", retain=True)
-    single.operator.run("publish", "odd/text", "--retain", "-m", "a\nb", "--user-property", "k=\x1b[2J")
+    single.operator.run("publish", "odd/text", "--retain", "-m", "a\nb", "--user-property", "k=\u202e")
     shows = [["retained", "show", topic] for topic in ("odd/\u202e", "odd/text")]
     for command in (["clients"], ["sessions"], ["retained"], *shows):
         for shown in (single.operator.text(*command), single.operator.text(*command, "--json")):
