@@ -4,13 +4,19 @@
 //! Every node has all stored sessions, and so finds the same oldest ones. Each node ends those that
 //! it keeps. A session counts, and is found again, until its tombstones are applied. So a stalled
 //! disk does not make further sessions end.
+//!
+//! Another node may be below its own limit, and then ends nothing. If the oldest session stays, a
+//! full node therefore turns to the oldest of those that it keeps itself.
 
 use std::{collections::BinaryHeap, ops::Bound, sync::Arc, time::Duration};
 
 use mainstem_config::DORMANT_AFTER_MS;
 
 use super::Keeper;
-use crate::{limits::ADOPT_INTERVAL, session::store::keeping::SCAN_STEP};
+use crate::{
+    limits::ADOPT_INTERVAL,
+    session::store::keeping::{KeeperRule, SCAN_STEP},
+};
 
 /// The divisor of the limit that gives the room which a round makes. A search visits every session,
 /// and must not be needed for each new one.
@@ -19,12 +25,23 @@ const ROOM_PART: usize = 100;
 const ROUND_SESSIONS_MAX: usize = 100_000;
 /// The pause after a search for each session, which is about ten times its visit.
 const PAUSE_PER_SESSION: Duration = Duration::from_micros(10);
+/// The time that other nodes get to end the oldest sessions.
+const OTHERS_WAIT: Duration = Duration::from_secs(10);
+
+/// The sessions among which a search looks for the oldest.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Among {
+    Cluster,
+    KeptHere,
+}
 
 impl Keeper {
     /// Runs for ever, and makes room whenever the node is at the limit of sessions.
     pub(super) async fn keep_room(self: &Arc<Self>) {
         let env = &self.core.env;
         let limit = &self.sessions.limit;
+        let mut first: Option<Arc<str>> = None;
+        let mut first_found_at = Duration::ZERO;
         loop {
             env.sleep_until_tick(ADOPT_INTERVAL).await;
             let count = self.sessions.count_held();
@@ -34,7 +51,14 @@ impl Keeper {
             }
 
             let wanted = count - limit.sessions_max + limit.sessions_max.div_ceil(ROOM_PART);
-            let oldest = self.oldest_dormant(wanted.min(ROUND_SESSIONS_MAX)).await;
+            let wanted = wanted.min(ROUND_SESSIONS_MAX);
+            let mut oldest = self.oldest_dormant(wanted, Among::Cluster).await;
+            if oldest.first() != first.as_ref() {
+                first = oldest.first().cloned();
+                first_found_at = env.now();
+            } else if first.is_some() && env.now() >= first_found_at + OTHERS_WAIT {
+                oldest = self.oldest_dormant(wanted, Among::KeptHere).await;
+            }
             limit.set_exhausted(oldest.is_empty());
 
             let end = |client: Arc<str>| {
@@ -48,14 +72,15 @@ impl Keeper {
         }
     }
 
-    /// Returns the client ids of at most `count` dormant sessions of the cluster, beginning with the
-    /// one that has been offline longest.
-    async fn oldest_dormant(&self, count: usize) -> Vec<Arc<str>> {
+    /// Returns the client ids of at most `count` dormant sessions, beginning with the one
+    /// that has been offline longest.
+    async fn oldest_dormant(&self, count: usize, among: Among) -> Vec<Arc<str>> {
         let time = self.core.env.deletion_timeline();
         // The ages are negated, so that the youngest session is on top.
         let mut oldest = BinaryHeap::new();
 
         for part in self.sessions.owners.parts() {
+            let keeping = KeeperRule::of(&self.sessions, part);
             let mut after: Option<Arc<str>> = None;
             loop {
                 let last = after.take();
@@ -63,7 +88,8 @@ impl Keeper {
                 for (client, stored) in part.known.lock().table.sessions(from).take(SCAN_STEP) {
                     let since_ms = stored.offline_since_ms();
                     let age_ms = since_ms.map_or(0, |since_ms| time.age_ms(since_ms));
-                    if age_ms > DORMANT_AFTER_MS {
+                    let is_included = among == Among::Cluster || keeping.keeps(stored);
+                    if age_ms > DORMANT_AFTER_MS && is_included {
                         oldest.push((-age_ms, client.clone()));
                     }
                     if oldest.len() > count {
