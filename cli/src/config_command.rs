@@ -24,6 +24,14 @@ use crate::{
     arguments::{ConfigCommand, ShowArguments},
 };
 
+/// The keys that give up a guarantee when they are set, even to their default values. `config show`
+/// comments their defaults out, so that its output can be saved as a configuration.
+const UNSAFE_IF_SET: [&str; 3] = [
+    "min.insync.replicas",
+    "mqtt.created.topics.disk.percent",
+    "mqtt.max.subscriber.lag",
+];
+
 pub(crate) fn run(command: &ConfigCommand, unusable_files: UnusableFiles) -> ExitCode {
     match command {
         ConfigCommand::Check { file, json } => check(file, *json, unusable_files),
@@ -130,7 +138,11 @@ fn show(arguments: &ShowArguments) -> Option<String> {
         // URL is hidden.
         let is_shown = |value: &String| !is_hidden && escape::without_url_secrets(value) == *value;
         let value = config.value_of(key.name).filter(is_shown);
+        let must_stay_unset = *source == Place::Default && UNSAFE_IF_SET.contains(&key.name);
         let line = match &value {
+            Some(value) if must_stay_unset => {
+                format!("# {}  # {source}", toml_assignment(key, value))
+            }
             Some(value) => format!("{}  # {source}", toml_assignment(key, value)),
             None => format!("# {} is hidden  # {source}", key.name),
         };

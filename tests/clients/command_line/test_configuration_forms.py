@@ -128,6 +128,8 @@ def test_show_prints_each_value_with_its_source_and_no_secret(tmp_path):
     again = json.loads(run("config", "show", file, "--json").stdout)
     # A secret that the file names is hidden, also if it is empty.
     assert {key: again[key]["value"] or "" for key in shown} == {key: one["value"] for key, one in shown.items()}
+    for key in ("min.insync.replicas", "mqtt.created.topics.disk.percent", "mqtt.max.subscriber.lag"):
+        assert again[key]["source"] == "default", f"a saved {key} gives up a guarantee"
 
 
 @pytest.mark.parametrize(("workers", "scheduler"), [("4", "mainstem"), ("5", "tokio")])
