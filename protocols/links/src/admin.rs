@@ -266,6 +266,7 @@ impl Links {
             let notes = self
                 .retention_note(&selection, &link.spec)
                 .into_iter()
+                .chain(self.disk_share_note(&link.spec))
                 .chain(remote_starts::note(&link, None))
                 .chain(spec::note_of_prefix(&link.spec))
                 .collect();
@@ -489,6 +490,14 @@ impl Links {
             note += &format!("; {} keeps them for {}", topic.name, span(ms));
         }
         Some(note)
+    }
+
+    /// A note that the share of the disk in [`Self::retention_note`] deletes no acknowledged record.
+    fn disk_share_note(&self, spec: &LinkSpec) -> Option<String> {
+        if spec.out.is_empty() || self.0.node.config().disk_share_deletes_acknowledged() {
+            return None;
+        }
+        Some("beyond that share of the disk, only QoS 0 messages are deleted".to_owned())
     }
 
     async fn commit(
