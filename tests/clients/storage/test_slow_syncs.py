@@ -53,7 +53,8 @@ def test_slow_syncs_before_acknowledgements_are_explained_once(make_broker, slow
 
 def test_slow_syncs_in_the_background_are_not_mentioned(make_cluster, end_cluster, slow_disk):
     """Under `interval`, replicas sync in the background, while their acknowledgements wait for each other."""
-    cluster = make_cluster("slow-background-syncs", 3, {"mainstem.flush": "interval", "mainstem.flush.interval.ms": "10"})
+    settings = {"mainstem.flush": "interval", "mainstem.flush.interval.ms": "10"}
+    cluster = make_cluster("slow-background-syncs", 3, settings)
     nodes = list(cluster.nodes.values())
     device = Device(nodes[0]).start()
 
