@@ -209,12 +209,7 @@ impl Tier {
         }
 
         if self.read_marker().await?.is_none() {
-            let listed = self.store.list(Key::TOPICS_PREFIX, None).await;
-            let objects = listed.map_err(TierDown::Claim)?.objects;
-            if objects
-                .iter()
-                .any(|object| Key::parse(&object.key).is_some())
-            {
+            if self.has_topics().await.map_err(TierDown::Claim)? {
                 return Err(TierDown::Occupied);
             }
             let marker = Marker::new(&image.cluster_id);
@@ -229,6 +224,24 @@ impl Tier {
             }
             Some(marker) => Err(TierDown::Foreign(marker.cluster_id)),
             None => Err(TierDown::Unclaimed),
+        }
+    }
+
+    /// Whether the store holds an object of any topic. A page may be empty although more follow, as
+    /// behind many delete markers.
+    async fn has_topics(&self) -> Result<bool, StoreError> {
+        let mut token = None;
+        loop {
+            let page = self.store.list(Key::TOPICS_PREFIX, token).await?;
+            let mut objects = page.objects.iter();
+            if objects.any(|object| Key::parse(&object.key).is_some()) {
+                return Ok(true);
+            }
+
+            token = page.next;
+            if token.is_none() {
+                return Ok(false);
+            }
         }
     }
 
