@@ -13,13 +13,15 @@ use std::{io::Write as _, num::NonZeroUsize, process::ExitCode, sync::Arc, time:
 use mainstem::{Node, NodeDeps, unusable_files};
 use mainstem_cli::{ServeArguments, Wiring};
 use mainstem_config::{Config, Loaded, SchedulerKind};
-use mainstem_env::{Env, Scheduler, SchedulerOptions, TokioWorkers, Workers};
+use mainstem_env::{
+    Env, Scheduler, SchedulerOptions, TokioWorkers, WORKERS_MAX, WORKERS_VARIABLE, Workers,
+    worker_count,
+};
 use mainstem_import::{Failure, ImportNode};
 use mainstem_metadata::StoreKind;
 use mainstem_process::{
     BLOCKED_THREADS_WAIT_MAX, commit, data_dir, escape, logging, settings,
     watchdog::{self, Limits},
-    workers::{WORKERS_MAX, WORKERS_VARIABLE, workers},
 };
 
 use crate::serve::{ServeError, Signals};
@@ -75,7 +77,7 @@ fn run_process(
         settings::report(loaded);
         return ExitCode::from(settings::INVALID);
     };
-    let Some(workers) = workers() else {
+    let Some(workers) = worker_count() else {
         eprintln!("mainstem: {WORKERS_VARIABLE} must be a number from 1 to {WORKERS_MAX}");
         return ExitCode::from(settings::INVALID);
     };

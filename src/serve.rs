@@ -212,7 +212,7 @@ pub(crate) async fn start(
     }
     let connections_max = mqtt_connections_max(&config, files_max(), memory_bytes);
     listeners.raise_mqtt_limit(&config, connections_max);
-    if let Some(workers) = mainstem_process::workers::workers() {
+    if let Some(workers) = mainstem_env::worker_count() {
         listeners.set_workers(workers);
     }
 

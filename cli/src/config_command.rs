@@ -10,12 +10,11 @@ use mainstem_config::{
     BrokerKey, Config, ConfigKind, HOME, Place, Sources, TierUrl, broker_keys, process_env,
     toml_assignment,
 };
-use mainstem_env::Env;
+use mainstem_env::{Env, worker_count};
 use mainstem_process::{
     connections::{files_max, mqtt_connections_max},
     escape, logging, memory,
     settings::{INVALID, load, report},
-    workers::workers,
 };
 use serde_json::{Map, json};
 
@@ -121,7 +120,7 @@ fn show(arguments: &ShowArguments) -> Option<String> {
     let loaded = load(file.as_deref(), arguments.serve.sources());
     let mut config = report(&loaded)?.clone();
     config.cluster.listen = config.cluster.listen_address();
-    if let Some(count) = workers() {
+    if let Some(count) = worker_count() {
         config.fit_to_workers(count.get());
     }
     config.fit_to_memory(memory::limit_bytes());

@@ -16,7 +16,6 @@ pub mod metrics;
 pub mod settings;
 pub mod slow_syncs;
 pub mod watchdog;
-pub mod workers;
 
 use std::time::Duration;
 

@@ -73,7 +73,7 @@ impl Listeners {
         } else {
             None
         };
-        let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+        let cores = mainstem_env::core_count().get();
         Ok(Self {
             clients,
             guards,

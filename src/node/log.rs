@@ -77,7 +77,7 @@ async fn start_empty(deps: &NodeDeps) -> Result<(Log, mpsc::Receiver<LogEvent>),
 fn log_options(deps: &NodeDeps) -> LogOptions {
     let config = &deps.config;
     let storage = &config.storage;
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let cores = mainstem_env::core_count().get();
     let is_unset = |key| config.configured_value_of(key).is_none();
 
     LogOptions {

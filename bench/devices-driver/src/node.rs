@@ -43,7 +43,7 @@ impl RunningNode {
         let mut config = configuration(options)?;
         logging::start(&config)?;
 
-        let count = mainstem_process::workers::workers().ok_or("invalid number of workers")?;
+        let count = mainstem_env::worker_count().ok_or("invalid number of workers")?;
         config.fit_to_workers(count.get());
         let workers = match config.scheduler {
             SchedulerKind::Mainstem => {

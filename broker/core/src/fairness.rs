@@ -3,7 +3,7 @@
 //! Work that grows with a client's bytes runs in one of two places. On the client's task, the work
 //! is charged to the task, which then yields. In a [`CpuJobQueue`], the work runs off the async workers.
 
-use std::{num::NonZero, sync::Arc};
+use std::sync::Arc;
 
 use mainstem_env::Env;
 pub(crate) use mainstem_env::{TURN_BYTES, charge_work};
@@ -20,7 +20,7 @@ pub(crate) struct CpuJobQueue {
 
 impl CpuJobQueue {
     pub(crate) fn new(name: &'static str) -> Self {
-        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let cores = mainstem_env::core_count().get();
         Self {
             name,
             places: Arc::new(Semaphore::new(cores)),

@@ -22,7 +22,7 @@ use std::{
 use parking_lot::Mutex;
 
 use self::{rule::LoadRule, usage::ThreadTimes};
-use crate::{Clock, RealClock, RealTasks, Tasks};
+use crate::{Clock, RealClock, RealTasks, Tasks, cores::quota_cores};
 
 /// The shortest time between two samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(125);
@@ -63,7 +63,7 @@ struct Sampler {
 impl LoadGauge {
     /// Creates the gauge of a node that has this number of `workers`.
     pub(crate) fn new(workers: NonZeroUsize) -> Arc<Self> {
-        let cores = usage::quota_cores().min(workers.get() as f64);
+        let cores = quota_cores().min(workers.get() as f64);
         Arc::new(Self {
             clock: RealClock::new(),
             calls: AtomicU32::new(0),

@@ -1,6 +1,6 @@
-//! Reads from Linux how much CPU this process wants, and how much it may have.
+//! Reads from Linux how much CPU this process wants.
 
-use std::{collections::BTreeMap, ffi::OsString, fs, path::Path, time::Duration};
+use std::{collections::BTreeMap, ffi::OsString, fs, time::Duration};
 
 /// The unit of the CPU times in `/proc/self/stat`, which does not depend on the kernel's own tick.
 const TICK_MS: u64 = 10;
@@ -54,28 +54,6 @@ fn read_waits() -> BTreeMap<OsString, Duration> {
         .collect()
 }
 
-/// Returns the cores that the process's control group (version 2) allows, which is infinite without
-/// a quota. The number of workers follows a quota too, but only in whole cores.
-pub(super) fn quota_cores() -> f64 {
-    lowest_quota(|path| fs::read_to_string(path).ok())
-}
-
-/// A container may see its own group as the root, so the group's path is followed upwards.
-fn lowest_quota(read: impl Fn(&Path) -> Option<String>) -> f64 {
-    let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    let group = groups.lines().find_map(|line| line.strip_prefix("0::/"));
-
-    Path::new(group.unwrap_or_default())
-        .ancestors()
-        .filter_map(|group| {
-            let text = read(&Path::new("/sys/fs/cgroup").join(group).join("cpu.max"))?;
-            // A group without a quota has the word `max` in its place.
-            let (quota, period) = text.trim().split_once(' ')?;
-            Some(quota.parse::<f64>().ok()? / period.parse::<f64>().ok()?)
-        })
-        .fold(f64::INFINITY, f64::min)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -96,21 +74,5 @@ mod tests {
     fn the_cpu_time_is_that_of_user_and_kernel() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 900 0 3 0 150 25 8 9 20 0 6 0";
         assert_eq!(cpu_time(stat), Some(Duration::from_millis(1750)));
-    }
-
-    #[test]
-    fn the_lowest_quota_above_the_process_counts_with_its_fraction() {
-        let quota = lowest_quota(|path| {
-            let text = match path.to_str()? {
-                "/proc/self/cgroup" => "0::/pods/pod/node\n",
-                "/sys/fs/cgroup/pods/pod/node/cpu.max" => "max 100000\n",
-                "/sys/fs/cgroup/pods/pod/cpu.max" => "25000 100000\n",
-                "/sys/fs/cgroup/cpu.max" => "400000 100000\n",
-                _ => return None,
-            };
-            Some(text.to_owned())
-        });
-        assert_eq!(quota.to_string(), "0.25");
-        assert!(lowest_quota(|_| None).is_infinite());
     }
 }

@@ -47,7 +47,7 @@ fn version() -> Value {
         "debug_build": cfg!(debug_assertions),
         "architecture": std::env::consts::ARCH,
         "kernel": system.release().to_string_lossy(),
-        "cores": std::thread::available_parallelism().ok(),
+        "cores": mainstem_env::core_count(),
     })
 }
 

@@ -26,7 +26,6 @@ mod tests;
 mod tokens;
 
 use std::{
-    num::NonZero,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
@@ -147,7 +146,7 @@ fn start_queue(core: &Core) -> Result<HashQueue, BrokerError> {
 /// The effective value of `mainstem.auth.threads`.
 pub(crate) fn hash_threads(core: &Core) -> usize {
     match core.config.security.hash_threads {
-        0 => (std::thread::available_parallelism().map_or(1, NonZero::get) / 2).max(1),
+        0 => (mainstem_env::core_count().get() / 2).max(1),
         threads => threads,
     }
 }
