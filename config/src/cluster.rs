@@ -61,6 +61,10 @@ section! {
         /// Required unless all inter-node addresses are loopback addresses.
         "cluster.secret" => secret: Secret = Secret::default(), Password,
             Allowed::Matching(is_secret, "16 to 1024 bytes, or empty");
+        /// A second secret that this node accepts from other nodes, so that rolling restarts can
+        /// replace `cluster.secret`. Remove it afterwards.
+        "cluster.second.secret" => second_secret: Secret = Secret::default(), Password,
+            Allowed::Matching(is_secret, "16 to 1024 bytes, or empty");
         /// The `host:port` advertised to other nodes; empty: the listen address. On a seed it must
         /// match the node's entry in `cluster.seeds`.
         "cluster.advertise" => advertise: Option<String> = None, String,

@@ -32,7 +32,11 @@ impl Cluster {
             return Ok(None);
         };
 
-        let secret = config.cluster.secret.bytes().map(Secret::new).transpose()?;
+        let mut secret = config.cluster.secret.bytes().map(Secret::new).transpose()?;
+        if let Some(second) = config.cluster.second_secret.bytes() {
+            secret = secret.map(|first| first.with_second(second)).transpose()?;
+        }
+
         let options = PeersOptions {
             node: BrokerId(config.node_id),
             directory_id: deps.identity.directory_id,

@@ -60,6 +60,12 @@ impl ClusterTicketKeys {
             return None;
         }
 
+        // Whoever had a leaked secret could fetch the keys, and forge tickets with them. So nodes
+        // share no keys while the secret changes, and no old key outlasts the change.
+        if config.cluster.second_secret.bytes().is_some() {
+            return None;
+        }
+
         let keys = Arc::new(TicketKeys::new(&deps.env));
         peers.serve(Service::TICKET_KEYS, Arc::new(KeyService(keys.clone())));
 

@@ -38,7 +38,11 @@ pub struct PeerIdentity {
 /// The secret that all nodes of a cluster share, of [`SECRET_BYTES_MIN`] to [`SECRET_BYTES_MAX`]
 /// bytes. `Debug` never shows the bytes.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Secret(Arc<[u8]>);
+pub struct Secret {
+    bytes: Arc<[u8]>,
+    /// Another secret that a dialler may prove instead, while the cluster changes its secret.
+    second: Option<Arc<[u8]>>,
+}
 
 // === impl PeerAddress ===
 
@@ -112,11 +116,33 @@ impl Secret {
         if !(SECRET_BYTES_MIN..=SECRET_BYTES_MAX).contains(&bytes.len()) {
             return Err(PeersError::SecretLength { bytes: bytes.len() });
         }
-        Ok(Self(bytes.into()))
+        Ok(Self {
+            bytes: bytes.into(),
+            second: None,
+        })
+    }
+
+    /// Adds a second secret, which this node accepts from diallers and never dials with.
+    ///
+    /// # Errors
+    /// The second secret is too short or too long.
+    pub fn with_second(self, second: &[u8]) -> Result<Self, PeersError> {
+        Ok(Self {
+            second: Some(Self::new(second)?.bytes),
+            ..self
+        })
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
-        &self.0
+        &self.bytes
+    }
+
+    /// Returns the second secret as a secret of its own.
+    pub(crate) fn second(&self) -> Option<Self> {
+        Some(Self {
+            bytes: self.second.clone()?,
+            second: None,
+        })
     }
 }
 

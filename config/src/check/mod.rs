@@ -225,6 +225,10 @@ fn check_cluster(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) 
         let needs = "cluster.seeds on a gateway, which only joins an existing cluster";
         fail("process.roles", Problem::Needs(needs));
     }
+    if cluster.second_secret.bytes().is_some() && cluster.secret.bytes().is_none() {
+        let needs = "cluster.secret, with which this node connects to the others";
+        fail("cluster.second.secret", Problem::Needs(needs));
+    }
 
     let Some(listen) = cluster.listen_address() else {
         if cluster.advertise.is_some() {

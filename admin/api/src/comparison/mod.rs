@@ -100,7 +100,7 @@ async fn reports(here: &Started) -> BTreeMap<BrokerId, Report> {
     for (node, answer) in asked {
         let left = deadline.saturating_sub(env.now());
         if let Ok(Ok(Some(report))) = env.timeout(left, answer).await {
-            reports.insert(node, report);
+            reports.insert(node, report.for_reader(here));
         }
     }
     reports

@@ -6,7 +6,7 @@ use std::{
 };
 
 use mainstem_broker::security::comparison_tag;
-use mainstem_config::ComparedSetting;
+use mainstem_config::{ComparedSetting, Secret};
 use mainstem_record::BrokerId;
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +15,8 @@ use crate::Started;
 
 /// The maximum number of other nodes that the text of a difference lists.
 const NODES_LISTED_MAX: usize = 5;
+/// The name under which an empty value is tagged to tell which secret has keyed a report's tags.
+const SECRET_MARK: &str = "cluster.secret";
 
 /// The settings that have an effect on one node. A value may be a secret, so the report holds keyed
 /// tags instead.
@@ -29,11 +31,17 @@ pub(super) struct Report {
     /// The mount points that the node knows of. `None` unless they were asked for, and from 0.6.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) mount_points: Option<MountPointsByNode>,
+    /// The tag of [`SECRET_MARK`] under the node's `cluster.second.secret`, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    second_secret_mark: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct TaggedValue {
     tag: String,
+    /// The tag under the node's `cluster.second.secret`, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    second_tag: Option<String>,
     /// The protocol to which the value admits clients without a login.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     admits_anonymous: Option<String>,
@@ -68,9 +76,18 @@ fn value_in_force(node: &Started, setting: &ComparedSetting) -> Vec<u8> {
     })
 }
 
-fn tag_of(node: &Started, name: &str, value: &[u8]) -> String {
-    let tag = comparison_tag(&node.config, &node.core.image().cluster_id, name, value);
+fn tag_under(secret: &Secret, node: &Started, name: &str, value: &[u8]) -> String {
+    let tag = comparison_tag(secret, &node.core.image().cluster_id, name, value);
     format!("{tag:032x}")
+}
+
+fn tag_of(node: &Started, name: &str, value: &[u8]) -> String {
+    tag_under(&node.config.cluster.secret, node, name, value)
+}
+
+fn second_tag_of(node: &Started, name: &str, value: &[u8]) -> Option<String> {
+    let secret = &node.config.cluster.second_secret;
+    secret.bytes().map(|_| tag_under(secret, node, name, value))
 }
 
 /// Finds the nodes whose value of a setting is not the most common one. In a tie, all nodes differ.
@@ -132,14 +149,17 @@ impl Report {
         });
         let mut report = Self {
             is_behind_balancer,
+            second_secret_mark: second_tag_of(node, SECRET_MARK, b""),
             ..Self::default()
         };
 
         for setting in config.compared_settings() {
             let value = value_in_force(node, &setting);
             let tag = tag_of(node, &setting.name, &value);
+            let second_tag = second_tag_of(node, &setting.name, &value);
             let tagged = report.settings.entry(setting.name).or_insert(TaggedValue {
                 tag,
+                second_tag,
                 admits_anonymous: None,
             });
             if let Some(protocol) = setting.admits_anonymous {
@@ -157,6 +177,21 @@ impl Report {
 
     pub(super) fn decode(body: &[u8]) -> Option<Self> {
         serde_json::from_slice(body.strip_prefix(&[VERSION])?).ok()
+    }
+
+    /// Makes another node's report comparable with that of `here`. That node has accepted the
+    /// `cluster.secret` of `here`, so one of its two sets of tags is keyed with that secret.
+    pub(super) fn for_reader(mut self, here: &Started) -> Self {
+        if self.second_secret_mark != Some(tag_of(here, SECRET_MARK, b"")) {
+            return self;
+        }
+
+        for value in self.settings.values_mut() {
+            if let Some(tag) = value.second_tag.take() {
+                value.tag = tag;
+            }
+        }
+        self
     }
 
     /// Finds the reporting node's mount points among `candidates`, by their tags. Returns `None` if
@@ -218,6 +253,7 @@ mod tests {
             } else if value != '-' {
                 let tagged = TaggedValue {
                     tag: value.to_string(),
+                    second_tag: None,
                     admits_anonymous: (value == 'o').then(|| "mqtt".to_owned()),
                 };
                 report.settings.insert("k".to_owned(), tagged);

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use mainstem_config::{Config, SecurityConfig};
+use mainstem_config::{Secret, SecurityConfig};
 use mainstem_env::Env;
 use ring::{digest, hmac};
 
@@ -22,11 +22,10 @@ pub(super) struct ServiceFiles {
     authorities: Option<Vec<u8>>,
 }
 
-/// Returns a tag of a setting's value that is equal on all nodes with that value. Without the
-/// cluster's secret, the tag reveals nothing of the value.
-pub fn comparison_tag(config: &Config, cluster_id: &str, name: &str, value: &[u8]) -> u128 {
-    let secret = config.cluster.secret.bytes().unwrap_or_default();
-    let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
+/// Returns a tag of a setting's value that is equal on all nodes with that value and that cluster
+/// secret. Without the secret, the tag reveals nothing of the value.
+pub fn comparison_tag(secret: &Secret, cluster_id: &str, name: &str, value: &[u8]) -> u128 {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, secret.bytes().unwrap_or_default());
     let context = format!("compared setting\0{cluster_id}\0{name}\0");
     u128::from_be_bytes(tag(&key, &[context.as_bytes(), value]))
 }

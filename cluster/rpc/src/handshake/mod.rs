@@ -12,6 +12,8 @@
 //! [`MESSAGE_BYTES_MAX`]. Proofs cover both nonces, so no proof is valid on another connection. The
 //! two sides' proofs begin with different labels, so neither proof can be reflected. Proofs are
 //! compared in constant time. Inside TLS, proofs also cover the session's [`ChannelBinding`].
+//!
+//! A listener with a second secret accepts a proof of either, and answers with a proof of the same.
 
 mod message;
 
@@ -326,7 +328,12 @@ impl Listener {
             expected,
             mac: [0; NONCE_BYTES],
         };
-        self.local.verify(DIALLER, &self.transcript, &empty, &mac)?;
+        if let Err(error) = self.local.verify(DIALLER, &self.transcript, &empty, &mac) {
+            // The second secret takes the place of the first, also for the Accept message.
+            let second = self.local.secret.as_ref().and_then(Secret::second);
+            self.local.secret = Some(second.ok_or(error)?);
+            self.local.verify(DIALLER, &self.transcript, &empty, &mac)?;
+        }
         self.transcript.extend_from_slice(bytes);
 
         self.local.check_peer(&identity)?;
