@@ -44,6 +44,7 @@ impl Cluster {
             secret,
             tls: match config.cluster_tls() {
                 ClusterTls::Off => TlsMode::Off,
+                ClusterTls::Prefer if config.tls.cluster.is_none() => TlsMode::Rollout,
                 ClusterTls::Prefer => TlsMode::Prefer,
                 ClusterTls::Require => TlsMode::Require,
             },

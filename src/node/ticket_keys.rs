@@ -39,6 +39,8 @@ struct Exchange {
     peers: Peers,
     metadata: Metadata,
     keys: Arc<TicketKeys>,
+    /// Whether the node requires TLS, and therefore answers the calls of other nodes.
+    is_serving: bool,
 }
 
 /// Answers the calls of other nodes.
@@ -47,8 +49,9 @@ struct KeyService(Arc<TicketKeys>);
 // === impl ClusterTicketKeys ===
 
 impl ClusterTicketKeys {
-    /// Returns `None` unless every connection to another node is authenticated and encrypted. A node
-    /// without TLS listeners takes part too, because it may be a voter.
+    /// Returns `None` unless every connection to another node is authenticated and encrypted, or
+    /// will be with the feature level. A node without TLS listeners takes part too, because it may
+    /// be a voter.
     pub(super) fn start(
         deps: &NodeDeps,
         peers: Option<&Peers>,
@@ -56,7 +59,11 @@ impl ClusterTicketKeys {
     ) -> Option<Self> {
         let peers = peers?;
         let config = &deps.config;
-        if config.cluster_tls() != ClusterTls::Require || config.cluster.secret.bytes().is_none() {
+        let allows_plain_text = matches!(
+            config.tls.cluster,
+            Some(ClusterTls::Off | ClusterTls::Prefer)
+        );
+        if allows_plain_text || config.cluster.secret.bytes().is_none() {
             return None;
         }
 
@@ -67,14 +74,16 @@ impl ClusterTicketKeys {
         }
 
         let keys = Arc::new(TicketKeys::new(&deps.env));
-        peers.serve(Service::TICKET_KEYS, Arc::new(KeyService(keys.clone())));
 
-        let exchange = Exchange {
+        let mut exchange = Exchange {
             env: deps.env.clone(),
             peers: peers.clone(),
             metadata: metadata.clone(),
             keys: keys.clone(),
+            is_serving: false,
         };
+        exchange.serve_once_encrypted();
+
         let stop = CancellationToken::new();
         let exchanging = stop.clone().run_until_cancelled_owned(exchange.run());
         deps.env.spawn("ticket keys", async move {
@@ -96,9 +105,22 @@ impl ClusterTicketKeys {
 // === impl Exchange ===
 
 impl Exchange {
-    async fn run(self) {
+    /// Begins to answer other nodes, if no key can travel in plain text.
+    fn serve_once_encrypted(&mut self) {
+        if self.is_serving || !self.peers.requires_tls() {
+            return;
+        }
+
+        let service = Arc::new(KeyService(self.keys.clone()));
+        self.peers.serve(Service::TICKET_KEYS, service);
+        self.is_serving = true;
+    }
+
+    async fn run(mut self) {
         let mut pause = PAUSE_MIN;
         loop {
+            self.serve_once_encrypted();
+
             // The exchange comes first, because another node may have created the next key.
             self.call_voters().await;
             if self.keys.rotate() {
@@ -110,7 +132,7 @@ impl Exchange {
     }
 
     async fn call_voters(&self) {
-        if self.metadata.image().feature_level < FeatureLevel::V5 {
+        if !self.is_serving || self.metadata.image().feature_level < FeatureLevel::V5 {
             return;
         }
         let mut calls = Vec::new();

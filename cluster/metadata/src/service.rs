@@ -25,6 +25,7 @@ use crate::{
         check, check_again,
     },
     store::{MemoryDisk, MemoryStore, Store, on_store},
+    transport::report_feature_levels,
 };
 
 /// The metadata store's directory in the data directory.
@@ -216,6 +217,9 @@ impl Metadata {
         let transport = cluster
             .as_ref()
             .map(|cluster| Arc::clone(&cluster.transport));
+        if let Some(transport) = &transport {
+            report_feature_levels(&env, &published, transport);
+        }
         let links = QuorumConnections::new(transport);
         if !known.is_empty() {
             links.set_cluster_id(&known);

@@ -9,11 +9,12 @@ mod peers;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use mainstem_env::BoxFuture;
+use mainstem_env::{BoxFuture, Env};
 use mainstem_record::BrokerId;
 use uuid::Uuid;
 
 pub use self::peers::PeersTransport;
+use crate::{FeatureLevel, raft::PublishedImage};
 
 /// The maximum size of a request or response body. Every transport must support this size.
 pub const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -58,6 +59,34 @@ pub trait Transport: Send + Sync {
     fn set_cluster_id(&self, cluster_id: &str);
     /// Replaces the addresses of the other nodes.
     fn set_addresses(&self, addresses: BTreeMap<BrokerId, String>);
+    /// Reports the feature level of this node's image, which may change how nodes connect.
+    fn set_feature_level(&self, _level: FeatureLevel) {}
+}
+
+/// Reports the image's feature level to `transport`, until the level is the latest or the image is
+/// dropped. The task keeps neither of the two alive.
+pub(crate) fn report_feature_levels(
+    env: &Env,
+    published: &Arc<PublishedImage>,
+    transport: &Arc<dyn Transport>,
+) {
+    let mut versions = published.versions();
+    let published = Arc::downgrade(published);
+    let transport = Arc::downgrade(transport);
+
+    env.spawn("metadata-level", async move {
+        while versions.changed().await.is_ok() {
+            let Some((published, transport)) = published.upgrade().zip(transport.upgrade()) else {
+                return;
+            };
+
+            let level = published.image().feature_level;
+            transport.set_feature_level(level);
+            if level >= FeatureLevel::LATEST {
+                return;
+            }
+        }
+    });
 }
 
 /// Answers requests.

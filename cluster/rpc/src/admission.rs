@@ -1,5 +1,5 @@
 //! Admission of connections after the handshake. A node id may have only one data directory, all
-//! nodes must belong to one cluster, and the number of connections is limited.
+//! nodes must belong to one cluster, TLS may be required, and the number of connections is limited.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -26,6 +26,7 @@ pub(crate) struct Admissions {
 #[derive(Debug, Default)]
 struct AdmissionTable {
     cluster_id: String,
+    requires_tls: bool,
     nodes: BTreeMap<BrokerId, Node>,
     count: usize,
 }
@@ -41,6 +42,7 @@ struct Node {
 struct Entry {
     cluster_id: String,
     side: Side,
+    has_tls: bool,
     closing: CancellationToken,
 }
 
@@ -76,15 +78,39 @@ impl Admissions {
         }
     }
 
-    /// Admits a connection. Fails for another cluster, a duplicate node id, or too many
-    /// connections.
+    pub(crate) fn requires_tls(&self) -> bool {
+        self.inner.lock().requires_tls
+    }
+
+    /// Closes the connections without TLS, and admits no more of them.
+    pub(crate) fn require_tls(&self) {
+        let mut inner = self.inner.lock();
+        inner.requires_tls = true;
+        for entry in inner
+            .nodes
+            .values()
+            .flat_map(|node| node.connections.values())
+        {
+            if !entry.has_tls {
+                entry.closing.cancel();
+            }
+        }
+    }
+
+    /// Admits a connection. Fails for another cluster, a duplicate node id, too many connections, or
+    /// plain text where TLS is required.
     pub(crate) fn admit(
         self: &Arc<Self>,
         identity: &Identity,
         side: Side,
         id: u64,
+        has_tls: bool,
     ) -> Result<Admission, HandshakeError> {
         let mut inner = self.inner.lock();
+        // TLS may have become required since the handshake began.
+        if inner.requires_tls && !has_tls {
+            return Err(HandshakeError::PeerWithoutTls);
+        }
         // The cluster id may have become known since the handshake began.
         if is_other(&identity.cluster_id, &inner.cluster_id) {
             return Err(HandshakeError::Cluster {
@@ -122,6 +148,7 @@ impl Admissions {
         let entry = Entry {
             cluster_id: identity.cluster_id.clone(),
             side,
+            has_tls,
             closing: closing.clone(),
         };
         node.connections.insert(id, entry);

@@ -5,7 +5,7 @@ use mainstem_record::BrokerId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::{
-    HandshakeError, Lane, TlsMode,
+    HandshakeError, Lane,
     admission::Admission,
     connection::Side,
     handshake::{self, Dialler, Listener, Local, PREFIX_BYTES, Remote, rest_bytes},
@@ -72,7 +72,7 @@ pub(crate) async fn dialled(
     let remote = dialler.accepted(&accept)?;
     let admission = shared
         .admissions
-        .admit(&remote.identity, Side::Dialled, id)?;
+        .admit(&remote.identity, Side::Dialled, id, tls.is_some())?;
     Ok((remote, admission, stream))
 }
 
@@ -119,7 +119,7 @@ async fn accept(
     }
     let hello = read_rest(stream, prefix).await?;
     let (mut listener, challenge) = Listener::hello(local, &hello, shared.nonce())?;
-    if is_plain && shared.options.tls == TlsMode::Require {
+    if is_plain && shared.admissions.requires_tls() {
         return Err(HandshakeError::PeerWithoutTls);
     }
     write(stream, &challenge).await?;
@@ -127,7 +127,7 @@ async fn accept(
     let remote = listener.proof(&proof)?;
     let admission = shared
         .admissions
-        .admit(&remote.identity, Side::Accepted, id)?;
+        .admit(&remote.identity, Side::Accepted, id, !is_plain)?;
     write(stream, &listener.accept()).await?;
     Ok((remote, admission))
 }

@@ -195,7 +195,8 @@ pub(crate) async fn dial(
     expected: Option<BrokerId>,
 ) -> Result<(Admitted, Box<dyn Stream>), Unreachable> {
     let mut dialled = dial_with(shared, address, shared.tls.as_ref(), lane, expected).await;
-    if shared.options.tls == TlsMode::Prefer
+    if shared.options.tls != TlsMode::Off
+        && !shared.admissions.requires_tls()
         && let Err(Unreachable::Handshake(HandshakeError::PeerWithoutTls)) = dialled
     {
         tracing::warn!(%address, lane = lane.name(), "peer has no TLS; connecting in plain text");

@@ -104,6 +104,10 @@ impl Peers {
             };
             let tls = (options.tls != TlsMode::Off).then(Tls::new).transpose()?;
             let shared = PeersState::new(env, options, tls, Metrics::register(registry)?);
+            if shared.options.tls == TlsMode::Require {
+                shared.admissions.require_tls();
+            }
+
             let local_addr = listener.map(|(listener, local_addr)| {
                 shared.spawn("peers", listener::run(Arc::clone(&shared), listener));
                 tracing::info!(address = %local_addr, "listening for peers");
@@ -127,6 +131,20 @@ impl Peers {
     /// rejected and their connections closed.
     pub fn set_cluster_id(&self, cluster_id: &str) {
         self.shared.admissions.set_cluster_id(cluster_id);
+    }
+
+    /// Under [`TlsMode::Rollout`], requires TLS from now on and closes the connections without it.
+    /// Does nothing under the other modes.
+    pub fn end_tls_rollout(&self) {
+        if self.shared.options.tls == TlsMode::Rollout && !self.requires_tls() {
+            self.shared.admissions.require_tls();
+            tracing::info!("connections between nodes require TLS");
+        }
+    }
+
+    /// Whether connections without TLS are rejected.
+    pub fn requires_tls(&self) -> bool {
+        self.shared.admissions.requires_tls()
     }
 
     /// Sets the addresses of all nodes of the cluster, and closes the links to nodes that are not

@@ -49,6 +49,9 @@ pub enum TlsMode {
     Off,
     /// Accepts both. Connects with TLS, and without it if the other node responds in plain text.
     Prefer,
+    /// Like `Prefer` until [`Peers::end_tls_rollout`](crate::Peers::end_tls_rollout) is called, and
+    /// like `Require` from then on.
+    Rollout,
     /// Connections always use TLS.
     Require,
 }

@@ -11,6 +11,7 @@ use mainstem_peers::{
 use mainstem_record::BrokerId;
 
 use super::{BODY_BYTES_MAX, CallError, Handler, PeerName, Purpose, Transport};
+use crate::FeatureLevel;
 
 // The inter-node connections must support the largest body.
 const _: () = assert!(BODY_BYTES_MAX <= mainstem_peers::BODY_BYTES_MAX);
@@ -78,6 +79,13 @@ impl Transport for PeersTransport {
 
     fn set_cluster_id(&self, cluster_id: &str) {
         self.0.set_cluster_id(cluster_id);
+    }
+
+    fn set_feature_level(&self, level: FeatureLevel) {
+        // Every node that supports this level offers TLS, unless its operator has turned TLS off.
+        if level >= FeatureLevel::V8 {
+            self.0.end_tls_rollout();
+        }
     }
 
     fn set_addresses(&self, addresses: BTreeMap<BrokerId, String>) {
