@@ -224,8 +224,8 @@ impl TlsShared {
 
         let user = self.mapper.user_of(own, &subject.name);
         let summary = CertificateSummary::named(own, |_| user.clone()).ok_or_else(unparsable)?;
-        let registration = self.live.register(summary, path);
-        // The CRL may have changed during the handshake.
+        let registration = self.live.register(summary, path, &configs.revocations);
+        // The CRL or the truststore may have changed during the handshake.
         registration
             .check(&self.configs.load().revocations)
             .inspect_err(note)?;

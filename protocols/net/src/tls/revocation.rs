@@ -1,7 +1,8 @@
 //! Revoked client certificates, at the handshake and on live connections.
 //!
 //! A certificate is revoked if any list names the issuer and serial number of the certificate, or
-//! of a CA in the chain. Issuers are compared as [`Name`]s, never as bytes.
+//! of a CA in the chain. Issuers are compared as [`Name`]s, never as bytes. A live connection also
+//! counts as revoked once its CA has left the truststore.
 //!
 //! One set serves both handshakes and live connections. The check in rustls
 //! is not used, because it verifies the signature of the whole list at each handshake, reads only
@@ -22,7 +23,7 @@ use openssl::{
     x509::{X509, X509Crl},
 };
 use parking_lot::Mutex;
-use ring::digest::Digest;
+use ring::digest::{Digest, SHA256, SHA256_OUTPUT_LEN, digest};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
     client::danger::HandshakeSignatureValid,
@@ -50,6 +51,10 @@ pub(super) struct CertificateId {
     serial: Serial,
 }
 
+/// The name and the digest of the key of a CA in the truststore. A reissued CA keeps both.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct TrustedKey(Name, [u8; SHA256_OUTPUT_LEN]);
+
 /// The entries of all lists of the CRL file. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct Crls {
@@ -69,7 +74,9 @@ pub(super) struct Revocations {
     /// The DER of the truststore's revoked CAs whose name a valid CA may have too.
     replaced: Vec<Box<[u8]>>,
     /// The truststore's valid CAs, by subject.
-    valid: HashMap<Name, Vec<CertificateId>>,
+    valid: HashMap<Name, Vec<(CertificateId, TrustedKey)>>,
+    /// The keys of all CAs of the truststore, valid or not.
+    keys: HashSet<TrustedKey>,
     /// The names of the lists' issuers that are not in the truststore.
     pub(super) unknown_issuers: Vec<String>,
 }
@@ -107,6 +114,8 @@ pub(super) enum Half {
 struct Watched {
     summary: CertificateSummary,
     chain: Box<[CertificateId]>,
+    /// The truststore's CAs that may have vouched for the chain at the handshake.
+    trusted_by: Box<[TrustedKey]>,
     is_revoked: AtomicBool,
     /// The waker of each [`Half`].
     wakers: Mutex<[Waker; 2]>,
@@ -156,6 +165,16 @@ fn is_issued_by_any(certificate: &X509Certificate<'_>, cas: &[X509Certificate<'_
     cas.iter()
         .filter(|ca| Name::of(ca.subject()) == issuer)
         .any(|ca| has_signed(ca).unwrap_or(false))
+}
+
+// === impl TrustedKey ===
+
+impl TrustedKey {
+    fn of(ca: &X509Certificate<'_>) -> Self {
+        let mut key = [0; SHA256_OUTPUT_LEN];
+        key.copy_from_slice(digest(&SHA256, ca.public_key().raw).as_ref());
+        Self(Name::of(ca.subject()), key)
+    }
 }
 
 // === impl Crls ===
@@ -311,6 +330,7 @@ impl Revocations {
             anchors: HashSet::new(),
             replaced: Vec::new(),
             valid: HashMap::new(),
+            keys: valid.iter().map(TrustedKey::of).collect(),
         };
 
         while let Some(at) = valid.iter().position(|ca| {
@@ -332,8 +352,11 @@ impl Revocations {
         revocations.replaced = revoked.iter().map(|ca| ca.as_raw().into()).collect();
 
         for ca in &valid {
-            let namesakes = revocations.valid.entry(Name::of(ca.subject()));
-            namesakes.or_default().push(CertificateId::of(ca));
+            revocations
+                .valid
+                .entry(Name::of(ca.subject()))
+                .or_default()
+                .push((CertificateId::of(ca), TrustedKey::of(ca)));
         }
         revocations
     }
@@ -353,7 +376,7 @@ impl Revocations {
         let mut ids = CertificateId::of_chain(chain)?.into_vec();
         let mut at = 0;
         while let Some(id) = ids.get(at) {
-            for issuer in self.valid.get(&id.issuer).into_iter().flatten() {
+            for (issuer, _) in self.valid.get(&id.issuer).into_iter().flatten() {
                 if !ids.contains(issuer) {
                     ids.push(issuer.clone());
                 }
@@ -361,6 +384,26 @@ impl Revocations {
             at += 1;
         }
         Ok(ids.into())
+    }
+
+    /// Returns the keys of the truststore's valid CAs that have the name of an issuer in `chain`.
+    fn issuer_keys(&self, chain: &[CertificateId]) -> Box<[TrustedKey]> {
+        chain
+            .iter()
+            .filter_map(|id| self.valid.get(&id.issuer))
+            .flatten()
+            .map(|(_, key)| *key)
+            .collect()
+    }
+
+    /// Checks that a live connection's chain is not revoked, and that its CAs are still trusted.
+    fn check_connection(&self, watched: &Watched) -> Result<(), Error> {
+        self.check(&watched.chain)?;
+        if watched.trusted_by.iter().all(|key| self.keys.contains(key)) {
+            Ok(())
+        } else {
+            Err(CertificateError::UnknownIssuer.into())
+        }
     }
 
     fn contains(&self, id: &CertificateId) -> bool {
@@ -434,15 +477,18 @@ impl ClientCertVerifier for RevokingVerifier {
 // === impl LiveCertificates ===
 
 impl LiveCertificates {
+    /// Registers a connection whose `chain` a handshake has verified under `revocations`.
     pub(super) fn register(
         self: &Arc<Self>,
         summary: CertificateSummary,
         chain: Box<[CertificateId]>,
+        revocations: &Revocations,
     ) -> Registration {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed);
         let key = (summary.not_after_ms, id);
         let watched = Arc::new(Watched {
             summary,
+            trusted_by: revocations.issuer_keys(&chain),
             chain,
             is_revoked: AtomicBool::new(false),
             wakers: Mutex::new([Waker::noop().clone(), Waker::noop().clone()]),
@@ -479,7 +525,7 @@ impl LiveCertificates {
     pub(super) fn close_revoked(&self, revocations: &Revocations) -> usize {
         // The entries are copied, so that connections can open and close during the check.
         let mut revoked: Vec<_> = self.connections.lock().values().cloned().collect();
-        revoked.retain(|watched| revocations.check(&watched.chain).is_err());
+        revoked.retain(|watched| revocations.check_connection(watched).is_err());
         for watched in &revoked {
             watched.is_revoked.store(true, Ordering::Release);
             watched.wakers.lock().iter().for_each(Waker::wake_by_ref);
@@ -492,7 +538,7 @@ impl LiveCertificates {
 
 impl Registration {
     pub(super) fn check(&self, revocations: &Revocations) -> Result<(), Error> {
-        revocations.check(&self.watched.chain)
+        revocations.check_connection(&self.watched)
     }
 
     pub(super) fn is_revoked(&self) -> bool {
