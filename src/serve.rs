@@ -14,6 +14,7 @@ use mainstem_net::{FileLimit, Listening, NetError, Tls};
 use mainstem_peers::PeersError;
 use mainstem_process::{
     addresses::Addresses,
+    advertised_names::UncertifiedNames,
     banner,
     connections::{files_max, mqtt_connections_max},
     data_dir::{self, DataDirError},
@@ -36,6 +37,8 @@ pub(crate) enum ServeError {
     Expelled(#[from] MetadataError),
     #[error("{error}; choose another address with {setting}")]
     Listen { error: StartError, setting: String },
+    #[error("this new node does not join the cluster: {}", .0.describe())]
+    UncertifiedNames(UncertifiedNames),
     #[error("metrics: {0}")]
     Metrics(#[from] prometheus::Error),
     #[error("failed to restart: {0}")]
@@ -198,6 +201,7 @@ pub(crate) async fn start(
 
     let explain = |error| naming_its_setting(error, &config);
     let mut listeners = Listeners::bind(&env, &config).await.map_err(explain)?;
+    check_names_of_new_node(&deps, &listeners)?;
 
     let segment_files = match config.configured_value_of("mainstem.open.files.max") {
         Some(_) => config.storage.open_files_max,
@@ -275,6 +279,26 @@ pub(crate) async fn start(
         tls,
         addresses,
     })
+}
+
+/// Keeps a new broker out of its cluster if Kafka clients would reject its certificate, because it
+/// would soon lead partitions.
+///
+/// Any other node starts, and reports an advisory. A member must be able to restart, a gateway
+/// cannot tell whether it is new, and with another CA a proxy may show clients another certificate.
+fn check_names_of_new_node(deps: &NodeDeps, listeners: &Listeners) -> Result<(), ServeError> {
+    let cluster = &deps.config.cluster;
+    if deps.identity.store_made || cluster.seeds.is_empty() || !cluster.roles.is_broker() {
+        return Ok(());
+    }
+
+    let missing = listeners
+        .addresses()
+        .and_then(|addresses| UncertifiedNames::find(&deps.config, &addresses, listeners.tls()));
+    match missing {
+        Some(names) if names.is_from_init => Err(ServeError::UncertifiedNames(names)),
+        _ => Ok(()),
+    }
 }
 
 /// Prints the banner, and tells systemd that the node is ready.

@@ -5,6 +5,7 @@
 //! simulation uses none.
 
 pub mod addresses;
+pub mod advertised_names;
 pub mod banner;
 pub mod commit;
 pub mod connections;

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Started, attention::Severity};
+use crate::{Started, advertised, attention::Severity};
 
 /// A node's own advisory, as `/status` shows it.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -52,6 +52,11 @@ pub(super) fn of_node(node: &Started) -> BTreeSet<Advisory> {
                 .to_owned(),
         });
     }
+
+    found.extend(advertised::problems(node).into_iter().map(|text| Advisory {
+        severity: Severity::Degraded,
+        text,
+    }));
 
     let held = node.core.describe_held_topics();
     found.extend(held.into_iter().map(|text| Advisory {

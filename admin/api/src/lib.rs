@@ -12,6 +12,7 @@
 //! describes the routes, and a test compares that file with the route table.
 
 mod acls;
+mod advertised;
 mod advisory;
 pub mod all_fields;
 pub mod api;
@@ -129,6 +130,10 @@ impl Admin {
 
     /// Records that the node has started, which enables all routes.
     pub fn started(&self, node: Started) {
+        for problem in advertised::problems(&node) {
+            tracing::warn!(%problem, "clients cannot use an advertised address");
+        }
+
         // A node starts once.
         let _ = self.node.set(node);
     }

@@ -3,6 +3,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use mainstem_env::Env;
+use mainstem_process::advertised_names::INIT_CA_NAME;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
@@ -13,8 +14,6 @@ use rcgen::{
 const CA_DAYS: u32 = 20 * 365;
 /// The longest validity that Apple's systems accept for a server certificate.
 pub(crate) const NODE_DAYS: u32 = 825;
-/// The start of the common name of each CA that any release has generated.
-pub(crate) const CA_NAME: &str = "Mainstem CA ";
 const DAY: Duration = Duration::from_secs(86_400);
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
@@ -30,7 +29,7 @@ pub(super) struct IssuedCertificates {
 /// which every client library supports.
 pub(super) fn issue(env: &Env, hosts: &[String]) -> Result<IssuedCertificates, rcgen::Error> {
     // Distinct names keep the CAs of several clusters apart in one trust store.
-    let name = format!("{CA_NAME}{:08x}", env.random_u64() >> 32);
+    let name = format!("{INIT_CA_NAME}{:08x}", env.random_u64() >> 32);
     let mut ca = parameters(env, &name, Vec::new(), CA_DAYS)?;
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

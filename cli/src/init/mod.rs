@@ -145,7 +145,7 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> InitError {
 }
 
 /// Normalises a host: a name becomes lower case, and an IP address loses the brackets.
-fn host(text: &str) -> Result<String, &'static str> {
+pub(crate) fn host(text: &str) -> Result<String, &'static str> {
     let text = text.trim();
     let bare = text.trim_start_matches('[').trim_end_matches(']');
     match bare.parse::<IpAddr>() {

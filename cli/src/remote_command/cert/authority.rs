@@ -2,15 +2,13 @@
 
 use std::path::Path;
 
+use mainstem_process::advertised_names::INIT_CA_NAME;
 use rcgen::{CertificateParams, Issuer, KeyPair, PublicKeyData, date_time_ymd};
 use rustls::pki_types::CertificateDer;
 use x509_parser::{certificate::X509Certificate, parse_x509_certificate};
 
 use super::files::BYTES_MAX;
-use crate::{
-    init::certificates::CA_NAME,
-    remote_command::{CommandError, input},
-};
+use crate::remote_command::{CommandError, input};
 
 /// A CA with its key.
 pub(super) struct Authority {
@@ -60,8 +58,10 @@ impl Authority {
         for certificate in certificates(config_file)? {
             let parsed = parse(&certificate)?;
             let mut names = parsed.subject().iter_common_name();
-            let is_ours =
-                names.any(|name| name.as_str().is_ok_and(|name| name.starts_with(CA_NAME)));
+            let is_ours = names.any(|name| {
+                name.as_str()
+                    .is_ok_and(|name| name.starts_with(INIT_CA_NAME))
+            });
             if is_ours && parsed.public_key().raw == key.subject_public_key_info() {
                 return Ok(Self {
                     issuer: Issuer::from_ca_cert_der(&certificate, key)?,

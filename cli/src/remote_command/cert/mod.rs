@@ -4,6 +4,7 @@ mod authority;
 mod files;
 mod issue;
 pub(super) mod list;
+mod names;
 mod renew;
 mod revoke;
 
@@ -21,7 +22,7 @@ pub(crate) enum CertAction {
     /// A node must be running, to check that the certificate can log in, and to record it if NAME
     /// is revoked.
     Issue(issue::IssueArguments),
-    /// Renew a node's certificate, also after its expiry.
+    /// Renew a node's certificate, also after its expiry, or add names to it.
     ///
     /// The CA of `mainstem init` signs it, so ca.pem and ca.key must be beside the configuration file.
     /// The certificate keeps the key and the names, and the file keeps the owner and mode. A running

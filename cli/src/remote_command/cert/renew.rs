@@ -5,7 +5,6 @@
 
 use std::{
     collections::BTreeSet,
-    net::IpAddr,
     path::{Path, PathBuf},
     process::ExitCode,
 };
@@ -15,22 +14,21 @@ use clap::Args;
 use mainstem_admin_api::certificates::Certificates;
 use mainstem_env::Env;
 use mainstem_process::settings::path;
-use rcgen::{CustomExtension, DnType, ExtendedKeyUsagePurpose, SubjectPublicKeyInfo};
+use rcgen::{DnType, ExtendedKeyUsagePurpose, SubjectPublicKeyInfo};
 use rustls::pki_types::CertificateDer;
-use x509_parser::{
-    asn1_rs::{FromDer as _, Sequence, ToDer as _},
-    certificate::X509Certificate,
-    extensions::GeneralName,
-    oid_registry::OID_X509_EXT_SUBJECT_ALT_NAME,
-};
+use x509_parser::certificate::X509Certificate;
 
 use super::{
     authority::{self, Authority, has_signed, parse},
     files,
     list::Written,
+    names,
 };
 use crate::{
-    init::certificates::{NODE_DAYS, end_entity},
+    init::{
+        certificates::{NODE_DAYS, end_entity},
+        host,
+    },
     remote_command::{
         CommandError, client::Client, input, listing, options::ConnectionOptions, output,
     },
@@ -41,10 +39,6 @@ const WITHOUT_KEY: &str = "On a node without the ca.key of `mainstem init`, use 
     of ssl.keystore.location";
 const OTHER_CA: &str = "the certificate is not from the CA in ca.pem: get a new one from its own CA, and \
     replace the file, which the node then reloads";
-/// The object identifier of the extension `subjectAltName`.
-const ALTERNATIVE_NAMES: [u64; 4] = [2, 5, 29, 17];
-/// The DER tag of a `dNSName` in that extension.
-const DNS_NAME_TAG: u8 = 0x82;
 
 #[derive(Debug, Args)]
 pub(crate) struct RenewArguments {
@@ -55,53 +49,17 @@ pub(crate) struct RenewArguments {
     /// Install this node's certificate from a file that --out has written. This needs no ca.key.
     #[arg(long, value_name = "FILE", value_parser = path(), conflicts_with = "out")]
     from: Option<PathBuf>,
+    /// Add a host name or IP address, for example that of a node that you are about to add. May be
+    /// repeated.
+    #[arg(long = "host", value_name = "NAME", value_parser = host, conflicts_with = "from")]
+    hosts: Vec<String>,
 }
 
-/// Returns the encoded host names and addresses of a certificate.
-fn alternative_names<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a [u8]> {
-    certificate
-        .extensions()
-        .iter()
-        .find(|extension| extension.oid == OID_X509_EXT_SUBJECT_ALT_NAME)
-        .map(|extension| extension.value)
-}
-
-fn address(name: &GeneralName<'_>) -> Option<IpAddr> {
-    let GeneralName::IPAddress(bytes) = *name else {
-        return None;
-    };
-    match <[u8; 4]>::try_from(bytes) {
-        Ok(octets) => Some(octets.into()),
-        Err(_) => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
-    }
-}
-
-/// Returns the encoded names of `old`, followed by its addresses as DNS names, as `mainstem init`
-/// writes them. Returns `None` if the names are absent or malformed.
-fn with_addresses_as_names(old: &X509Certificate<'_>) -> Option<Vec<u8>> {
-    let names = &old.subject_alternative_name().ok()??.value.general_names;
-    let (_, mut sequence) = Sequence::from_der(alternative_names(old)?).ok()?;
-
-    for address in names.iter().filter_map(address) {
-        let text = address.to_string();
-        if !address.is_loopback() && !names.contains(&GeneralName::DNSName(&text)) {
-            let content = sequence.content.to_mut();
-            content.extend([DNS_NAME_TAG, u8::try_from(text.len()).ok()?]);
-            content.extend(text.bytes());
-        }
-    }
-    sequence.to_der_vec().ok()
-}
-
-/// Returns the encoded names that a renewal of `old` gets.
-fn renewed_names(old: &X509Certificate<'_>) -> Option<Vec<u8>> {
-    with_addresses_as_names(old).or_else(|| alternative_names(old).map(<[u8]>::to_vec))
-}
-
-/// Signs a certificate with the key, the names and the uses of `old`.
+/// Signs a certificate with the key, the names and the uses of `old`, and with `hosts`.
 fn renewed(
     authority: &Authority,
     old: &X509Certificate<'_>,
+    hosts: &[String],
 ) -> Result<CertificateDer<'static>, CommandError> {
     let uses = old.extended_key_usage().map_err(CommandError::rejected)?;
     if old.is_ca() || uses.as_ref().is_some_and(|uses| !uses.value.server_auth) {
@@ -119,9 +77,9 @@ fn renewed(
             parameters.distinguished_name.push(kind, text);
         }
     }
-    let names = renewed_names(old)
-        .map(|names| CustomExtension::from_oid_content(&ALTERNATIVE_NAMES, names));
-    parameters.custom_extensions.extend(names);
+    parameters
+        .custom_extensions
+        .extend(names::renewed(old, hosts)?);
 
     if let Some(uses) = uses {
         parameters
@@ -149,7 +107,11 @@ fn renewed(
 }
 
 /// Renews the certificates of all running nodes into one file.
-fn renew_cluster(options: &ConnectionOptions, out: &Path) -> Result<Vec<Written>, CommandError> {
+fn renew_cluster(
+    options: &ConnectionOptions,
+    out: &Path,
+    hosts: &[String],
+) -> Result<Vec<Written>, CommandError> {
     let authority = Authority::load(&options.node_config()?.0, WITHOUT_KEY)?;
     let listed: Certificates = Client::new(options)?.get("/api/v1/certificates?limit=1")?;
     listing::warn_of(listed.unreachable, &mut Vec::new());
@@ -170,7 +132,7 @@ fn renew_cluster(options: &ConnectionOptions, out: &Path) -> Result<Vec<Written>
             continue;
         }
 
-        let new = renewed(&authority, &old)?;
+        let new = renewed(&authority, &old, hosts)?;
         text += &files::pem(&new);
         written.push(Written::new(&new, out)?);
     }
@@ -198,7 +160,7 @@ fn successor(
         let new = parse(&der)?;
         let validity = new.validity();
         if new.public_key().raw == old.public_key().raw
-            && renewed_names(&new) == renewed_names(old)
+            && names::are_kept(old, &new)
             && has_signed(ca, &new)
             && validity.not_before.timestamp() <= now_s
             && validity.not_after.timestamp() >= end_s
@@ -215,6 +177,7 @@ fn successor(
 fn renew_node(
     options: &ConnectionOptions,
     from: Option<&Path>,
+    hosts: &[String],
 ) -> Result<Vec<Written>, CommandError> {
     if options.names_a_node() {
         let text = "without --out, renew changes this machine's files and calls no node: give only --config";
@@ -246,7 +209,7 @@ fn renew_node(
             ca.map(|ca| successor(from, ca, &old))
         } else {
             let authority = Authority::load(&config_file, WITHOUT_KEY)?;
-            has_signed(&authority.certificate, &old).then(|| renewed(&authority, &old))
+            has_signed(&authority.certificate, &old).then(|| renewed(&authority, &old, hosts))
         };
         let Some(new) = new.transpose()? else {
             output::warn(&format!("{}: {OTHER_CA}", path.display()));
@@ -271,8 +234,11 @@ fn renew_node(
 impl RenewArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let (label, written) = match &self.out {
-            Some(out) => ("signed", renew_cluster(options, out)?),
-            None => ("renewed", renew_node(options, self.from.as_deref())?),
+            Some(out) => ("signed", renew_cluster(options, out, &self.hosts)?),
+            None => (
+                "renewed",
+                renew_node(options, self.from.as_deref(), &self.hosts)?,
+            ),
         };
         output::show(options, &written, |written| {
             written.iter().map(|one| one.line(label)).collect()

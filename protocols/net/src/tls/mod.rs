@@ -34,6 +34,7 @@ mod rejected;
 mod rejection;
 mod reload;
 mod revocation;
+mod server_names;
 mod snapshot;
 mod stored_session;
 mod stream;
