@@ -122,7 +122,7 @@ gateways:
 # Each of the next three Secrets is generated unless you name one. Generated ones stay the same over upgrades, and are
 # kept by `helm uninstall`. Tools that only run `helm template`, such as Argo CD, need existing ones.
 
-# Authenticates nodes to each other. Key: `secret`, 16 to 1,024 bytes.
+# Authenticates nodes to each other. Key: `secret`, 16 to 1,024 bytes. While you change it, also `second-secret`.
 cluster:
   existingSecret: ""
 

@@ -105,6 +105,14 @@ def test_the_binary_reads_every_value_as_it_was_given(everything, tmp_path):
         assert {key: config[key] for key in wanted} == wanted
 
 
+def test_every_pod_gets_a_second_cluster_secret_only_if_the_secret_has_one(tmp_path):
+    values = {"cluster": {"existingSecret": "own"}, "gateways": {"replicas": 1}}
+    for name, second in (("without", None), ("with", "the next secret of this cluster")):
+        data = {"secret": "the secret of this cluster"} | ({"second-secret": second} if second else {})
+        pods = Release(values, existing=[secret("own", data)]).pods(tmp_path / name).values()
+        assert [pod.environment.get("MAINSTEM_CLUSTER_SECOND_SECRET") for pod in pods] == [second] * 4
+
+
 def test_without_keys_for_the_store_nodes_use_their_role(tmp_path):
     # Not started: such a node would ask the cloud's metadata address.
     pod, *_ = Release({"tiering": {"url": "s3://bucket/prefix"}}).pods(tmp_path).values()

@@ -109,7 +109,9 @@ class Release:
                     found[variable["name"]] = fields[path]
                 case _:
                     reference = variable["valueFrom"]["secretKeyRef"]
-                    found[variable["name"]] = self.secret(reference["name"])[reference["key"]]
+                    data = self.secret(reference["name"])
+                    if reference["key"] in data or not reference.get("optional"):
+                        found[variable["name"]] = data[reference["key"]]
         return found
 
     def _files(self, pod: Object) -> dict[str, str]:

@@ -67,7 +67,7 @@
 {{- end -}}
 {{- include "mainstem.flatten" (dict "from" .Values.config "to" $keys "prefix" "") -}}
 {{- range list "node.id" "broker.id" "process.roles" "broker.rack" "kafka.advertise" "cluster.advertise" "cluster.secret"
-  "mainstem.bootstrap.user" "mainstem.tier.s3.access.key.id" "mainstem.tier.s3.secret.access.key" -}}
+  "cluster.second.secret" "mainstem.bootstrap.user" "mainstem.tier.s3.access.key.id" "mainstem.tier.s3.secret.access.key" -}}
 {{- if hasKey $keys . -}}
 {{- fail (printf "config.%s is set by the chart" .) -}}
 {{- end -}}

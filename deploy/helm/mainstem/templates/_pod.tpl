@@ -142,6 +142,9 @@ volumeMounts:
   valueFrom:
     secretKeyRef: {name: {{ include "mainstem.secret" (dict "root" $.root "section" (index . 1)) | quote }}, key: {{ index . 2 }}}
 {{- end }}
+- name: MAINSTEM_CLUSTER_SECOND_SECRET
+  valueFrom:
+    secretKeyRef: {name: {{ include "mainstem.secret" (dict "root" $.root "section" "cluster") | quote }}, key: second-secret, optional: true}
 {{- range .root.Values.extraEnv }}
 - {{ toJson . }}
 {{- end }}
