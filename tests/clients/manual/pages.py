@@ -43,6 +43,20 @@ mainstem group reset billing --to earliest --topic refunds --yes
     prints=[r"\b1500\b"],
 )
 
+CREDENTIALS = Page(
+    given="""
+export MAINSTEM_CLUSTER_SECRET=the-first-secret-of-the-cluster
+secure --set mqtt.ssl.client.auth=requested
+mainstem user add fleet
+""",
+    before={
+        "cp new/ca.key": "eventually healthy mainstem cluster health --ca new/ca.pem",
+    },
+    then="mainstem cluster health\nopenssl verify -CAfile node/ca.pem node/node.pem pump-7-new.pem",
+    edits={"init new --host 10.0.0.1 --host 10.0.0.2 --host 10.0.0.3": "mainstem init new"},
+    prints=[r"^node/node\.pem: OK$", r"^pump-7-new\.pem: OK$"],
+)
+
 DEVICES = Page(
     given="""
 serve
@@ -250,6 +264,7 @@ PAGES = {
     "docs/tasks/backups.md": BACKUPS,
     "docs/tasks/certificates.md": CERTIFICATES,
     "docs/tasks/changing.md": CHANGING,
+    "docs/tasks/credentials.md": CREDENTIALS,
     "docs/tasks/databases.md": Page(
         exempt={"CREATE USER": SINKS, "user add sink": SINKS, "telegraf --config": SINKS},
         then="mainstem topic consume readings",
@@ -270,6 +285,7 @@ PAGES = {
     "docs/tasks/routine.md": Page(
         given="serve\nmainstem topic create sensors",
         exempt={
+            "cert renew --host": "needs a cluster, and test_security_credentials.py runs it",
             "cluster drain": CLUSTER,
             "cluster remove": CLUSTER,
             "--timeout 0": KUBERNETES,
