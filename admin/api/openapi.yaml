@@ -1265,6 +1265,7 @@ paths:
     post:
       operationId: addBan
       summary: Ban a user, a client id or an address
+      description: A longer ban of the same target stays. The response is the ban that is in force.
       x-needs: alter
       requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/NewBan'}}}}
       responses:
@@ -2632,6 +2633,7 @@ components:
             properties: {configured: {type: object, additionalProperties: {type: string}},
               dynamic: {type: object, additionalProperties: {type: string}}}
         silent_nodes: {type: array, items: {type: integer}}
+        keeps_role_denies: {type: boolean, description: Whether the Denies of a removed user's roles stay with the name.}
         created_topic_retention_ms: {type: integer, description: The `mqtt.created.topic.retention.ms` of the node that answers.}
         configs: {type: object, additionalProperties: {type: string}}
         topics: {type: object, additionalProperties: {$ref: '#/components/schemas/StoredTopic'}}
@@ -2802,12 +2804,14 @@ components:
     SetUser:
       description: >-
         Without `password`, `no_password` and `keep_password`, a password is generated. `keep_password` changes only
-        the roles. Absent `roles` stay as they are.
+        the roles. Absent `roles` stay as they are. Without `verbatim`, a new user is rejected if its name or a role has
+        blanks around it, or its name begins with `User:`, unless that name is in use.
       type: object
       additionalProperties: false
       required: [name]
       properties: {name: {type: string}, password: {type: [string, 'null']}, no_password: {type: boolean},
-        keep_password: {type: boolean}, roles: {type: [array, 'null'], items: {type: string}}}
+        keep_password: {type: boolean}, verbatim: {type: boolean},
+        roles: {type: [array, 'null'], items: {type: string}}}
     UserChanged:
       description: '`password` is present if it was generated.'
       type: object
@@ -2941,13 +2945,17 @@ components:
       required: [acls]
       properties: {acls: {type: array, items: {$ref: '#/components/schemas/NewRule'}}}
     AddRules:
-      description: With `dry_run`, the node adds nothing, and answers with the effects that the ACLs would have.
+      description: >-
+        With `dry_run`, the node adds nothing, and answers with the effects that the ACLs would have. Without `verbatim`, a
+        new ACL is rejected if a name or a filter has blanks around it, or a user's name begins with `User:`, unless that
+        name is in use.
       type: object
       additionalProperties: false
       required: [acls]
-      properties: {acls: {type: array, items: {$ref: '#/components/schemas/NewRule'}}, dry_run: {type: boolean}}
+      properties: {acls: {type: array, items: {$ref: '#/components/schemas/NewRule'}}, dry_run: {type: boolean},
+        verbatim: {type: boolean}}
     RulesAdded:
-      description: '`closed_topics` has, by principal, the Kafka topics that the filter Denies close; `*` is all.
+      description: '`closed_topics` has, by principal, the Kafka topics that the Denies close without naming them; `*` is all.
         `withheld_metrics` has the topics of decoded Sparkplug metrics that the Denies reach, if there are any.'
       type: object
       required: [added, existing, closed_topics]

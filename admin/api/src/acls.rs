@@ -9,7 +9,7 @@ use mainstem_broker::{
     Principal,
     security::{
         Acl, AclFilter, Authorizer, CheckTarget, METRICS_NAME, Operation, PatternFilter,
-        Permission, Resource, ResourceType, Subject,
+        Permission, Resource, ResourceType, Roles, Subject,
     },
 };
 use serde::Deserialize;
@@ -23,6 +23,7 @@ use super::{
     certificates,
     query::paging,
     reply::{Rejection, Reply, add_unreachable, as_json},
+    slips,
 };
 
 #[derive(Deserialize)]
@@ -42,6 +43,9 @@ struct AddRules {
     acls: Vec<Rule>,
     #[serde(default)]
     dry_run: bool,
+    /// Accepts names that look like [`slips`].
+    #[serde(default)]
+    verbatim: bool,
 }
 
 pub(super) async fn list(call: Call) -> Reply {
@@ -64,10 +68,14 @@ pub(super) async fn page(mut call: Call) -> Reply {
     let page = move || {
         let mut acls = security.authorizer().acls(&AclFilter::default());
         if let Some(user) = user {
-            let roles = security.users().roles(&user);
-            let mut principals: Vec<_> = roles.iter().map(|role| format!("Role:{role}")).collect();
+            let Roles { held, former } = security.users().roles_of(&user, None);
+            let mut principals: Vec<_> = held.iter().map(|role| format!("Role:{role}")).collect();
             principals.extend([format!("User:{user}"), "User:*".to_owned()]);
-            acls.retain(|acl| principals.contains(&acl.principal));
+            let former: Vec<_> = former.iter().map(|role| format!("Role:{role}")).collect();
+            acls.retain(|acl| {
+                principals.contains(&acl.principal)
+                    || (acl.permission == Permission::Deny && former.contains(&acl.principal))
+            });
         }
         let has_text =
             |acl: &&Arc<Acl>| acl.principal.contains(&search) || acl.name.contains(&search);
@@ -99,7 +107,11 @@ pub(super) async fn denials(call: Call) -> Reply {
 
 pub(super) async fn add(mut call: Call) -> Reply {
     let security = call.security()?;
-    let AddRules { acls, dry_run } = call.json(LIST_BODY_BYTES_MAX).await?;
+    let AddRules {
+        acls,
+        dry_run,
+        verbatim,
+    } = call.json(LIST_BODY_BYTES_MAX).await?;
 
     let authorizer = security.authorizer().clone();
     let prepared = call.blocking(move || {
@@ -112,12 +124,17 @@ pub(super) async fn add(mut call: Call) -> Reply {
     });
     let (closed_topics, withheld_metrics, acls) = prepared.await??;
 
+    let image = call.admin().node()?.metadata.image();
+    let is_new = |acl: &&Acl| !image.security.acls.contains(*acl);
+    if !verbatim {
+        let found = acls.iter().filter(is_new).flat_map(slips::in_acl).collect();
+        slips::check(&call, found).await?;
+    }
+
     let authorizer = security.authorizer();
     let count = acls.len();
     let added = if dry_run {
-        let image = call.admin().node()?.metadata.image();
-        let stored = &image.security.acls;
-        acls.iter().filter(|acl| !stored.contains(*acl)).count()
+        acls.iter().filter(is_new).count()
     } else {
         authorizer.create_acls(&call.caller, acls).await?
     };

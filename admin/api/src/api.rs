@@ -84,6 +84,9 @@ pub struct SetUser {
     pub keep_password: bool,
     /// If absent, a new user gets no roles, and an existing user's roles stay unchanged.
     pub roles: Option<Vec<String>>,
+    /// Accepts a new user whose name or roles look like [`slips`](crate::slips).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub verbatim: bool,
 }
 
 /// The body of `POST /users/remove`.
@@ -181,7 +184,7 @@ pub struct Rules {
 pub struct RulesAdded {
     pub added: usize,
     pub existing: usize,
-    /// The Kafka topics that the new Deny rules on MQTT filters close to Kafka clients, by
+    /// The Kafka topics that the new Deny rules close to Kafka clients without naming them, by
     /// principal. `*` means all topics.
     pub closed_topics: BTreeMap<String, Vec<String>>,
     /// The topics of decoded Sparkplug metrics in which the new Deny rules withhold metrics, by

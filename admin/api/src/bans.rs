@@ -8,6 +8,7 @@ use super::{
     api::{self, AddBan, BanKind, RemoveBan},
     call::{BODY_BYTES_MAX, Call},
     reply::{Rejection, Reply, as_json},
+    slips,
 };
 
 pub(super) fn list(call: &Call) -> Reply {
@@ -26,6 +27,8 @@ pub(super) async fn add(mut call: Call) -> Reply {
     let security = call.security()?;
     let body: AddBan = call.json(BODY_BYTES_MAX).await?;
     let target = body.kind.target(&body.value).map_err(Rejection::Invalid)?;
+    slips::check(&call, Vec::from_iter(slips::in_ban(&target))).await?;
+
     let seconds = body.seconds.map(|seconds| u64::from(seconds.get()));
     let duration = seconds.map(Duration::from_secs);
     let ban = security.bans().add(&call.caller, target, duration).await?;

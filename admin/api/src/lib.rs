@@ -46,6 +46,7 @@ pub mod revocations;
 mod routes;
 mod schemas;
 mod setup;
+pub mod slips;
 mod status;
 pub mod tier;
 mod tokens;

@@ -17,6 +17,7 @@ use super::{
     call::{BODY_BYTES_MAX, Call, LIST_BODY_BYTES_MAX},
     certificate_users,
     reply::{Rejection, Reply, as_json},
+    slips,
     user_import::warnings,
 };
 
@@ -116,6 +117,10 @@ pub(super) async fn add(mut call: Call) -> Reply {
     let password = new_password(body.password, body.no_password)?;
     let name = body.name;
     let roles = body.roles.unwrap_or_default();
+    if !body.verbatim {
+        slips::check(&call, slips::in_user(&name, &roles)).await?;
+    }
+
     let users = security.users();
     let password = users
         .add(&call.caller, &name, password, roles.clone())
@@ -204,6 +209,12 @@ pub(super) async fn import(mut call: Call) -> Reply {
         users.collect::<Result<Vec<_>, _>>()
     });
     let users = checked.await??;
+    let found = users
+        .iter()
+        .flat_map(|user| slips::in_user(&user.name, &[]))
+        .collect();
+    slips::check(&call, found).await?;
+
     if body.validate_only {
         return Ok(as_json(&UsersImported::default()));
     }

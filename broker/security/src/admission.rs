@@ -19,7 +19,9 @@ use mainstem_broker_mapping::UserId;
 use mainstem_metadata::security::SecurityState;
 use parking_lot::Mutex;
 
-use crate::{Audit, Bans, CertifiedName, Login, LoginError, Users, is_certificate_revoked};
+use crate::{
+    Audit, BanTarget, Bans, CertifiedName, Login, LoginError, Users, is_certificate_revoked,
+};
 
 /// The ratio of the pause after a pass over all connections to the pass itself. This keeps a stream
 /// of changes to a bounded share of one core.
@@ -96,6 +98,19 @@ impl Admission {
             revoking.await;
         });
         Self(shared)
+    }
+
+    /// Whether a connection at this node has the user, client id or address of `target`.
+    pub fn has_connection(&self, target: &BanTarget) -> bool {
+        let all: Vec<_> = self.0.connections.lock().values().cloned().collect();
+        all.iter().any(|live| {
+            let caller = live.caller.lock();
+            match target {
+                BanTarget::User(name) => caller.principal.name() == name,
+                BanTarget::Client(id) => *caller.client_id == **id,
+                BanTarget::Ip(address) => caller.address.ip().to_canonical() == *address,
+            }
+        })
     }
 
     /// Registers a connection, as the last step of every login and re-authentication.

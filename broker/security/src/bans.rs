@@ -93,8 +93,8 @@ impl Bans {
             .collect()
     }
 
-    /// Bans `target` for `duration`, or until the ban is removed. An existing ban of the same
-    /// target is replaced.
+    /// Bans `target` for `duration`, or until the ban is removed. A longer ban of the same target
+    /// stays. Returns the ban that is in force.
     ///
     /// # Errors
     /// The name or the duration is invalid, or the caller may not change that user.
@@ -110,20 +110,35 @@ impl Bans {
         if duration.is_some_and(|duration| duration.is_zero()) {
             return Err(invalid("the duration of a ban must be above 0"));
         }
+
+        // A longer ban may just have been added at another node.
+        self.core.metadata.barrier().await?;
         let now_ms = self.core.env.wall_ms();
-        let until_ms = duration.map(|duration| {
+        let asked_until_ms = duration.map(|duration| {
             now_ms.saturating_add(i64::try_from(duration.as_millis()).unwrap_or(i64::MAX))
         });
-        let command = Command::AlterBans {
-            add: vec![(target.clone(), until_ms)],
-            remove: Vec::new(),
-            now_ms,
-        };
-        self.commit(permit, command).await?;
+
+        // Below feature level 8, the command would replace a longer ban.
+        let mut image = self.core.image();
+        if !image.security.is_banned_until(&target, asked_until_ms) {
+            let command = Command::AlterBans {
+                add: vec![(target.clone(), asked_until_ms)],
+                remove: Vec::new(),
+                now_ms,
+            };
+            self.commit(permit, command).await?;
+            image = self.core.image();
+        }
+
         let limit = duration.map(|duration| format!(" for {} s", duration.as_secs()));
         let ban = format!("{target}{}", limit.unwrap_or_default());
         self.audit.changed(caller, "add-ban", &ban);
-        Ok(Ban { target, until_ms })
+
+        let stored = image.security.bans.get(&target).copied();
+        Ok(Ban {
+            target,
+            until_ms: stored.unwrap_or(asked_until_ms),
+        })
     }
 
     /// Lifts a ban.

@@ -266,14 +266,15 @@ impl Newest {
 impl Chunk {
     /// Returns the number of users, offsets, sessions or messages in the chunk.
     pub fn count(&self) -> usize {
-        let is_counted = |key: &Blob| match self.store {
+        let is_counted = |key: &Blob, value: &Blob| match self.store {
+            Store::Users => !Users::is_removal(&value.0),
             Store::Sessions => mqtt::is_session(&key.0),
             Store::Offsets => !is_share_group_key(&key.0),
             _ => true,
         };
         self.records
             .iter()
-            .filter(|(key, _)| is_counted(key))
+            .filter(|(key, value)| is_counted(key, value))
             .count()
     }
 }

@@ -178,7 +178,7 @@ impl Broker {
         for command in revocation_commands(catalog, &self.core.image()) {
             metadata.propose(command).await?;
         }
-        for command in commands(catalog, self.core.env.wall_ms()) {
+        for command in commands(catalog, &self.core.image(), self.core.env.wall_ms()) {
             metadata.propose(command).await?;
         }
         for command in schema_commands(catalog, &image) {
@@ -569,7 +569,7 @@ fn revocation_commands(catalog: &Catalog, image: &Image) -> Vec<Command> {
 
 /// Returns the commands that restore links, group configs, the routes of first levels, ACLs, quotas
 /// and bans.
-fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
+fn commands(catalog: &Catalog, image: &Image, now_ms: i64) -> Vec<Command> {
     let mut commands: Vec<_> = link_commands(catalog).collect();
     let groups = catalog.group_configs.clone().into_iter();
     commands.extend(groups.map(|(group, set)| Command::AlterGroupConfigs {
@@ -615,7 +615,9 @@ fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
             }),
     );
 
-    let bans: Vec<_> = security.bans.clone().into_iter().collect();
+    // Below feature level 8, the command would replace a longer ban.
+    let mut bans: Vec<_> = security.bans.clone().into_iter().collect();
+    bans.retain(|(target, until_ms)| !image.security.is_banned_until(target, *until_ms));
     commands.extend(
         bans.chunks(ITEMS_PER_COMMAND)
             .map(|add| Command::AlterBans {

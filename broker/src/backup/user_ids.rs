@@ -28,6 +28,7 @@ impl UserIds {
                 Store::Users => {
                     let found = Users::id_in_record(&key.0, &value.0);
                     if found.is_none()
+                        && !Users::is_removal(&value.0)
                         && let Some(name) = Users::name_in_record(&key.0)
                     {
                         self.without_id.insert(name.to_owned());

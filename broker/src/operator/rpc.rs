@@ -14,7 +14,7 @@ use mainstem_broker_core::{
     traffic::TopicRates,
 };
 use mainstem_broker_mqtt::lag_time::LagTime;
-use mainstem_broker_security::Denial;
+use mainstem_broker_security::{BanTarget, Denial};
 use mainstem_env::BoxFuture;
 use mainstem_peers::Service;
 use mainstem_record::{PartitionId, TopicId};
@@ -58,6 +58,8 @@ pub(crate) enum Request {
     CatchUp,
     /// Asks a node for the topic defaults of its own configuration. Requires feature level 6.
     TopicDefaults,
+    /// Asks a node whether one of its connections has this user, client id or address.
+    HasConnection(BanTarget),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -82,6 +84,7 @@ pub(crate) enum Answer {
     Backups(Box<Backups>),
     /// The answering node's traffic rates of each requested topic, in the order of the request.
     RatesOfTopics(Vec<TopicRates>),
+    HasConnection(bool),
 }
 
 /// Returns the error for a response that does not match the request.
@@ -132,6 +135,9 @@ impl Responder for OperatorState {
                 Request::TopicDefaults => Answer::TopicDefaults(here.configured_defaults()),
                 Request::Traffic => Answer::Traffic(here.own_traffic()),
                 Request::Denials => Answer::Denials(here.own_denials()),
+                Request::HasConnection(target) => {
+                    Answer::HasConnection(here.has_own_connection(&target))
+                }
                 Request::Rates(topic) => Answer::Rates(here.core().traffic.rates(topic)),
                 Request::RatesOfTopics(topics) => {
                     let traffic = &here.core().traffic;

@@ -40,6 +40,10 @@ pub struct StoredSetup {
     pub configs: BTreeMap<String, String>,
     /// This node's `mqtt.created.topic.retention.ms`. `None` from a node of an older release.
     pub created_topic_retention_ms: Option<i64>,
+    /// Whether the Denies of a removed user's roles stay with the name, as they do from feature
+    /// level 8.
+    #[serde(default)]
+    pub keeps_role_denies: bool,
     /// All topics except the internal ones.
     pub topics: BTreeMap<String, StoredTopic>,
     pub links: BTreeMap<String, StoredLink>,
@@ -117,6 +121,7 @@ impl Operator {
             silent_nodes,
             configs: image.broker_configs.clone().into_iter().collect(),
             created_topic_retention_ms: Some(config.mqtt.created_topic_retention_ms),
+            keeps_role_denies: image.feature_level >= FeatureLevel::V8,
             topics: topics.collect(),
             links: links.collect(),
         })

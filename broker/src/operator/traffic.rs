@@ -9,7 +9,7 @@ use mainstem_broker_core::{
         fanout,
     },
 };
-use mainstem_broker_security::{Denial, Operation};
+use mainstem_broker_security::{BanTarget, Denial, Operation};
 use mainstem_metadata::FeatureLevel;
 use prometheus::proto::MetricFamily;
 
@@ -64,6 +64,17 @@ impl Operator {
         let mut reports = self.reports(Request::Denials, ask).await;
         reports.items.sort_by_key(|denial| Reverse(denial.time_ms));
         reports
+    }
+
+    /// Whether a connection of any protocol has the user, client id or address of `target`, at the
+    /// nodes that answer.
+    pub async fn has_connection(&self, target: BanTarget) -> bool {
+        let ask = |answer| match answer {
+            Answer::HasConnection(is_found) => Some(vec![is_found]),
+            _ => None,
+        };
+        let reports = self.reports(Request::HasConnection(target), ask).await;
+        reports.items.contains(&true)
     }
 
     /// Returns the rates of a topic, summed over all brokers and gateways.
@@ -154,6 +165,11 @@ impl Operator {
             kafka,
             mqtt,
         }
+    }
+
+    pub(super) fn has_own_connection(&self, target: &BanTarget) -> bool {
+        let security = self.0.broker.security();
+        security.is_some_and(|enabled| enabled.admission().has_connection(target))
     }
 
     pub(super) fn own_denials(&self) -> Vec<Denial> {

@@ -29,8 +29,9 @@ pub(crate) enum AclAction {
     /// Add an ACL for each operation. A Deny overrides every Allow.
     ///
     /// A rule on --topic holds over Kafka and MQTT. An Allow on --mqtt holds over MQTT only. A Deny
-    /// on --mqtt also closes, over Kafka, each whole topic that could store a matching message; the
-    /// command names those topics.
+    /// on --mqtt also closes, over Kafka, each whole topic that could store a matching message. A
+    /// Deny on --topic also covers that first level in mqtt.messages, and closes that topic over Kafka
+    /// if it may store the level. The command names the topics that it closes.
     Add(RuleArguments),
     /// Remove the ACLs that `add` creates with the same arguments. Fails if none of them exists.
     Remove(RuleArguments),

@@ -14,7 +14,7 @@ pub(crate) enum BanAction {
     /// Ban a user, a client id or an IP address.
     ///
     /// On every node and protocol, its connections are closed, their wills are dropped and its logins
-    /// are rejected. No ban applies to the bootstrap user.
+    /// are rejected. No ban applies to the bootstrap user. A longer ban of the same target stays.
     Add {
         #[command(flatten)]
         target: TargetArguments,

@@ -23,7 +23,6 @@ mod hints;
 mod input;
 mod job;
 mod lag_time;
-mod lifted_denies;
 pub(crate) mod link;
 mod listing;
 pub(crate) mod mqtt;

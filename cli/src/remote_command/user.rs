@@ -9,20 +9,19 @@ use std::{
 use clap::{Args, Subcommand};
 use hyper::StatusCode;
 use mainstem_admin_api::api::{
-    HashedUser, ImportUsers, RemoveUser, Rule, RulesQuery, SetUser, USERS_PAGE_MAX, User, UserSet,
-    UsersImported, UsersPage, UsersQuery,
+    HashedUser, ImportUsers, RemoveUser, SetUser, USERS_PAGE_MAX, User, UserSet, UsersImported,
+    UsersPage, UsersQuery,
 };
 use mainstem_broker::mqtt_api::UserRemoved;
 use mainstem_mosquitto::{BadLines, LineNote, PasswordLine};
 use mainstem_process::{escape, settings::path};
 
 use super::{
-    Action, CommandError, acl,
+    Action, CommandError,
     client::{Client, RESPONSE_WAIT_MAX},
     confirm::{self, Confirmation},
     emqx_users::{self, HashArguments},
     input,
-    lifted_denies::lifted_denies,
     options::ConnectionOptions,
     output, spelling,
     user_retire::RetireArguments,
@@ -62,7 +61,8 @@ pub(crate) enum UserAction {
     /// Remove a user, close its connections and end its MQTT sessions. Its ACLs stay.
     ///
     /// No subscriber gets its retained messages afterwards, unless --keep-retained is given. Its
-    /// certificate or token can still log in; `user retire` keeps those out too.
+    /// certificate or token can still log in, and stays bound by the Denies of its roles; `user
+    /// retire` keeps those out too.
     Remove {
         /// The user's name.
         name: String,
@@ -137,7 +137,7 @@ fn count_withheld(client: &Client, body: &RemoveUser) -> Result<Option<usize>, C
     Ok(counted.retained_withheld)
 }
 
-/// Warns if the name can still log in after its removal, and of each Deny that it would escape.
+/// Warns if the name can still log in after its removal.
 fn warn_of_other_logins(client: &Client, name: &str) -> Result<(), CommandError> {
     let query = UsersQuery {
         prefix: Some(name.to_owned()),
@@ -149,19 +149,9 @@ fn warn_of_other_logins(client: &Client, name: &str) -> Result<(), CommandError>
         return Ok(());
     };
 
-    let roles = user.roles.iter().map(|role| format!("Role:{role}"));
-    let mut acls = Vec::new();
-    for principal in roles.chain([format!("User:{name}"), "User:*".to_owned()]) {
-        let query = RulesQuery {
-            principal: Some(principal),
-        };
-        acls.extend(client.query::<Vec<Rule>>("/acls", &query)?);
-    }
-    let lifted = lifted_denies(name, &user.roles, &acls);
-
     let kinds = match page.other_logins {
         Some(kinds) if !kinds.is_empty() => kinds.join(" or "),
-        Some(_) if lifted.is_empty() && !user.credentials.is_empty() => return Ok(()),
+        Some(_) if !user.credentials.is_empty() => return Ok(()),
         // Another node, such as a gateway, may accept logins that this one does not.
         _ => "certificate or token".to_owned(),
     };
@@ -170,12 +160,6 @@ fn warn_of_other_logins(client: &Client, name: &str) -> Result<(), CommandError>
     output::warn(&format!(
         "a {kinds} can still log {name} in after the removal; `mainstem user retire` keeps it out"
     ));
-    for deny in lifted {
-        output::warn(&format!(
-            "such a login can gain rights, because the removal lifts this Deny: {}",
-            acl::line(deny)
-        ));
-    }
     Ok(())
 }
 
@@ -460,6 +444,7 @@ impl UserArguments {
             .iter()
             .try_for_each(|role| spelling::check_role(role))?;
         Ok(SetUser {
+            verbatim: false,
             name: self.name.clone(),
             password: None,
             no_password: self.no_password,

@@ -209,6 +209,15 @@ pub struct Reissued {
 // === impl SecurityState ===
 
 impl SecurityState {
+    /// Whether `target` has a ban that lasts at least until `until_ms`, where `None` means forever.
+    pub fn is_banned_until(&self, target: &BanTarget, until_ms: Option<i64>) -> bool {
+        match self.bans.get(target) {
+            None => false,
+            Some(None) => true,
+            Some(Some(end_ms)) => until_ms.is_some_and(|until_ms| until_ms <= *end_ms),
+        }
+    }
+
     pub(crate) fn is_unused(&self) -> bool {
         self.version == 0
     }

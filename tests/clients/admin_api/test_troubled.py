@@ -376,16 +376,11 @@ def test_a_retired_device_stays_cleared_after_a_crash(make_secured):
     node.stop()
 
 
-def test_a_removal_warns_of_other_logins_and_of_lifted_denies(nodes):
-    cli = nodes[0].cli
-    nodes[0].deny("Role:held", "write", "--mqtt", "news/#")
+def test_a_removal_warns_of_other_logins(nodes):
     nodes[0].add_user("plain")
-    warnings = cli("user", "remove", "plain").stderr
-    assert "a certificate can still log plain in" in warnings and "lifts" not in warnings
-    cli("user", "add", "held", "--no-password", "--role", "held")
-    removed = cli("user", "remove", "held")
-    assert removed.stdout == "removed user held\n"
-    assert re.search("can still log held in.*\n.*lifts this Deny: principal=Role:held", removed.stderr)
+    removed = nodes[0].cli("user", "remove", "plain")
+    assert removed.stdout == "removed user plain\n"
+    assert "a certificate can still log plain in" in removed.stderr
 
 
 def test_the_clean_sessions_of_a_failed_node_are_lost(nodes):

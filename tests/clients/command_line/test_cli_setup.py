@@ -143,7 +143,7 @@ def test_an_export_rebuilds_every_kind_of_object(make_secured, write, tmp_path, 
         new.cli("diff", file, *everything)
 
         bare = write("version = 1")
-        assert "lift a Deny" in new.cli("apply", bare, "--prune", "users", code=1).stderr
+        new.cli("apply", bare, "--prune", "users")
         new.cli("apply", bare, "--prune", "acls,quotas,links,schemas,configs")
         new.cli("apply", bare, *everything)
         assert tomllib.loads(new.cli("export").stdout).keys() == {"version", "topics"}

@@ -130,8 +130,8 @@ def test_a_misspelt_name_is_a_usage_error_but_can_be_removed(secured):
     ]:
         assert spelling in secured.cli(*command.split(), code=USAGE).stderr
     for path, body, removal in [
-        ("/users/add", {"name": "User:bob"}, "user remove User:bob"),
-        ("/bans/add", {"kind": "user", "value": "User:d2"}, "ban remove user User:d2"),
+        ("/users/add", {"name": "User:bob", "verbatim": True}, "user remove User:bob"),
+        ("/api/v1/users/retire", {"name": "User:d2"}, "ban remove user User:d2"),
         (
             "/quotas/set",
             {"entity": {"user": "*"}, "quotas": {"max_connections": 1}},

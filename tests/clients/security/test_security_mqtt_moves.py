@@ -76,6 +76,19 @@ def test_an_anonymous_session_passes_to_one_of_the_users_that_race_for_it(sites)
             assert site.connect(user, f"{t}-id{number}", clean=False).session_present
 
 
+@pytest.mark.parametrize("clean", [False, True])
+def test_a_stored_user_gets_its_name_back_from_a_session_at_another_node(sites, clean):
+    guest, pump = sites[0].user("guest"), sites[0].user("pump")
+    spread()
+    for number, site in enumerate(sites):
+        other = sites[number - 1]
+        other.connect(guest, pump, clean=clean)
+        device = site.connect(pump, pump)
+        site.node.audited(operation="take-client-id", resource=f"mqtt-session:{pump} of User:{guest}")
+        other.connect(guest, pump, reason=NOT_AUTHORIZED)
+        device.leave()
+
+
 def test_a_removal_ends_sessions_and_withholds_retained_messages_on_all_nodes(sites):
     first, t = sites[0], sites[0].level
     user = first.user("device", "read,write", f"{t}/#")

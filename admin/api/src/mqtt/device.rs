@@ -3,7 +3,7 @@
 use mainstem_broker::{
     Principal,
     mqtt_api::{Device, Diagnosis, Error, Selection},
-    security::{AclFilter, Security},
+    security::{AclFilter, Permission, Security},
 };
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +43,8 @@ pub struct Rights {
     /// Whether `mqtt.allow.without.acl` allows everything that no ACL denies.
     pub allow_without_acl: bool,
     pub roles: Vec<String>,
-    /// The number of the ACLs of the user, its roles and `User:*`.
+    /// The number of the ACLs of the user, its roles and `User:*`, and of the Denies that a removed
+    /// user's roles have left with the name.
     pub acl_count: usize,
     /// The first of those ACLs, in the same order.
     pub acls: Vec<Rule>,
@@ -55,10 +56,11 @@ fn rights(security: &Security, device: &Device, allow_without_acl: bool) -> Opti
     let principal = user.map_or_else(Principal::anonymous, named);
     let authorizer = security.authorizer();
 
+    let stored = security.users().roles_of(principal.name(), None);
     let mut roles = if device.by_service {
         Vec::new()
     } else {
-        security.users().roles(principal.name())
+        stored.held
     };
     roles.extend(
         device
@@ -74,15 +76,24 @@ fn rights(security: &Security, device: &Device, allow_without_acl: bool) -> Opti
         Vec::new()
     } else {
         let of_roles = roles.iter().map(|role| format!("Role:{role}"));
+        let denies_of_former_roles = stored
+            .former
+            .iter()
+            .filter(|role| !roles.contains(role))
+            .map(|role| AclFilter {
+                principal: Some(format!("Role:{role}")),
+                permission: Some(Permission::Deny),
+                ..AclFilter::default()
+            });
         std::iter::once(principal.to_string())
             .chain(of_roles)
             .chain(["User:*".to_owned()])
-            .flat_map(|holder| {
-                authorizer.acls(&AclFilter {
-                    principal: Some(holder),
-                    ..AclFilter::default()
-                })
+            .map(|holder| AclFilter {
+                principal: Some(holder),
+                ..AclFilter::default()
             })
+            .chain(denies_of_former_roles)
+            .flat_map(|filter| authorizer.acls(&filter))
             .collect()
     };
 

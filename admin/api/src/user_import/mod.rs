@@ -117,6 +117,15 @@ pub(super) async fn apply(mut call: Call) -> Reply {
         let reason = format!("send at most {BATCH_USERS_MAX} users in one request");
         return Err(Rejection::Invalid(reason));
     }
+
+    let found = body
+        .users
+        .iter()
+        .filter(|user| user.new)
+        .flat_map(|user| crate::slips::in_user(&user.name, &user.roles))
+        .collect();
+    crate::slips::check(&call, found).await?;
+
     let stored = security.users().provision(&call.caller, body.users);
     Ok(as_json(&stored.await?))
 }

@@ -152,7 +152,8 @@ impl MqttAdmin {
                 });
             }
 
-            // The removal lifts the Denies of the user's roles, so every node must have the ban.
+            // Below feature level 8, the removal lifts the Denies of the user's roles, so every node
+            // must have the ban.
             if !is_dry_run && retired.unreachable.is_empty() {
                 let failed = "the name is banned, but repeat this to remove its user";
                 let removed = was_stored(users.remove(caller, name).await);

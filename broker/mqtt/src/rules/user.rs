@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::{User, UserId};
+use mainstem_metadata::FeatureLevel;
 
 use super::Rules;
 use crate::types::ConnectError;
@@ -18,6 +19,9 @@ pub(crate) enum Standing {
     /// The connecting client gets a new session and inherits nothing, because the existing session
     /// has ended or belonged to a user that is gone.
     Over,
+    /// The connecting client gets a new session and inherits nothing. The existing session belongs
+    /// to another user and ends, because the client id is the name of the connecting stored user.
+    Displaced,
     /// The CONNECT is rejected, because the existing session with this client id belongs to another
     /// user.
     Foreign,
@@ -41,25 +45,37 @@ fn standing(user: &User, claimant: Option<&User>, is_removed: impl Fn() -> bool)
     }
 }
 
+/// Whether `claimant` is the stored user with the name `client_id`, and `user` has another name.
+fn displaces(client_id: &str, user: &User, claimant: &User) -> bool {
+    let is_stored = claimant.id.is_some_and(|id| id != UserId::OF_SERVICE);
+    is_stored && claimant.principal.name() == client_id && claimant.principal != user.principal
+}
+
 // === impl Standing ===
 
 impl Standing {
-    /// Decides whether the connecting user `claimant` may resume a session that belongs to `user`,
-    /// must start a new session, or is rejected. Without security, any client may resume any
-    /// session.
+    /// Decides whether the connecting user `claimant` may resume the session of `client_id` that
+    /// belongs to `user`, must start a new session, or is rejected. Without security, any client may
+    /// resume any session.
     pub(crate) fn of(
         rules: Option<&Rules>,
+        client_id: &str,
         user: Option<&User>,
         claimant: Option<&User>,
     ) -> Standing {
-        match (rules, user) {
-            (Some(rules), Some(user)) => {
-                match standing(user, claimant, || rules.is_removed(user)) {
-                    Standing::Foreign if rules.allows_user_change => Standing::Own,
-                    found => found,
-                }
-            }
-            _ => Standing::Own,
+        let (Some(rules), Some(user)) = (rules, user) else {
+            return Standing::Own;
+        };
+
+        // Below feature level 8, another node may neither release the session nor admit the claim.
+        let is_displaced = || {
+            claimant.is_some_and(|claimant| displaces(client_id, user, claimant))
+                && rules.core.image().feature_level >= FeatureLevel::V8
+        };
+        match standing(user, claimant, || rules.is_removed(user)) {
+            Standing::Foreign if rules.allows_user_change => Standing::Own,
+            Standing::Foreign if is_displaced() => Standing::Displaced,
+            found => found,
         }
     }
 }
@@ -126,6 +142,24 @@ mod tests {
             principal: Principal::user(name),
             id: id.map(UserId),
         }
+    }
+
+    #[test]
+    fn only_the_stored_user_with_the_name_of_the_id_displaces_another_user() {
+        let guest = user("guest", Some(1));
+        assert!(displaces("ann", &guest, &user("ann", Some(5))));
+        assert!(!displaces("ann:1", &guest, &user("ann", Some(5))));
+        assert!(!displaces("ann", &guest, &user("ann", None)));
+        assert!(!displaces(
+            "ann",
+            &guest,
+            &user("ann", Some(UserId::OF_SERVICE.0))
+        ));
+        assert!(!displaces(
+            "ann",
+            &user("ann", Some(9)),
+            &user("ann", Some(5))
+        ));
     }
 
     #[test]

@@ -77,7 +77,7 @@ impl AclFilter {
 
     /// The ACLs that the filter may select, in order. ACLs are sorted by principal, type and name,
     /// so a filter that sets these fields examines few.
-    pub(super) fn candidates<'a>(
+    pub(crate) fn candidates<'a>(
         &self,
         state: &'a SecurityState,
     ) -> impl Iterator<Item = &'a Arc<Acl>> {

@@ -1,5 +1,5 @@
 //! Decides on operations over Kafka and admin HTTP. The rules follow Kafka's StandardAuthorizer,
-//! and add the protection of internal topics and filter Denies.
+//! and add the protection of internal topics, and the Denies that cover a part of a topic.
 
 use mainstem_broker_core::{
     Principal,
@@ -58,6 +58,12 @@ impl Rights {
         if is_topic && let Some(deny) = self.closing(routing, operation, name) {
             return Verdict::Closed(deny);
         }
+        if is_topic
+            && name == OVERFLOW_TOPIC
+            && let Some(deny) = self.closing_overflow(routing, operation)
+        {
+            return Verdict::Closed(deny);
+        }
         if is_topic && self.login().is_some() && self.is_closed_by_list(routing, operation, name) {
             return Verdict::Login(false);
         }
@@ -102,6 +108,16 @@ impl Rights {
             || self
                 .on_any(Allow, operation, kind, is_undominated)
                 .is_some()
+    }
+
+    /// Finds a topic Deny on a first level that the overflow topic may store.
+    fn closing_overflow(&self, routing: &Routing, operation: Operation) -> Option<&Rule> {
+        if !matches!(operation, Operation::Read | Operation::Write) {
+            return None;
+        }
+        self.on_any(Deny, operation, ResourceType::Topic, |deny| {
+            routing.may_overflow_under(&deny.acl)
+        })
     }
 
     /// Finds a filter Deny that could match the MQTT topic of some record in `topic`.
@@ -150,12 +166,23 @@ impl Rights {
     }
 }
 
-/// The topics that a filter Deny closes: `*` for all, `%u` for the one with each user's name.
+/// Whether `acl`, which is no filter rule, closes the overflow topic without naming it.
+fn closes_overflow(routing: &Routing, acl: &Acl) -> bool {
+    let is_on_records = acl.resource == ResourceType::Topic
+        && [Operation::Read, Operation::Write, Operation::All].contains(&acl.operation);
+    is_on_records && routing.may_overflow_under(acl)
+}
+
+/// The topics that a Deny closes without naming them: `*` for all, `%u` for the one with each user's
+/// name.
 pub(super) fn topics_closed_by(routing: &Routing, acl: &Acl) -> Vec<String> {
     if acl.permission != Deny {
         return Vec::new();
     }
     let Some(text) = acl::filter_of(acl) else {
+        if closes_overflow(routing, acl) {
+            return vec![OVERFLOW_TOPIC.to_owned()];
+        }
         return Vec::new();
     };
 

@@ -8,6 +8,9 @@
 //! | MQTT | a topic Deny on K, or a filter Deny matching T | a topic Allow on K, or a filter Allow matching T |
 //! | Kafka | a topic Deny on K, or a filter Deny that any T in K could match | a topic Allow on K |
 //!
+//! For a record in the overflow topic, a topic Deny on the first level of T counts as a filter Deny
+//! on that whole level.
+//!
 //! The rules that come with a login ([`list`], [`login`]) stand between these two columns. The
 //! rules on Sparkplug messages also reach decoded metrics and certificates ([`sparkplug`]).
 //!
@@ -162,7 +165,7 @@ impl Authorizer {
 
     /// Whether an operation over Kafka or admin HTTP is allowed. A denial is audited and counted.
     ///
-    /// The check includes Kafka's implied operations, filter Denies that close a topic, and the
+    /// The check includes Kafka's implied operations, Denies that close a whole topic, and the
     /// protection of `__mqtt_*` and `__mainstem_users`.
     pub fn authorize(&self, caller: &Caller, operation: Operation, resource: Resource<'_>) -> bool {
         let rights = self.0.core.rights(caller);
@@ -233,8 +236,8 @@ impl Authorizer {
         rights.widened_by(&self.0.core.config.security)
     }
 
-    /// The Kafka topics (existing or not yet) that a filter Deny closes over Kafka; `*` for all, and
-    /// `%u` for the one with each user's name. Empty for other ACLs.
+    /// The Kafka topics (existing or not yet) that a Deny closes over Kafka without naming them; `*`
+    /// for all, and `%u` for the one with each user's name. Empty for other ACLs.
     pub fn topics_closed_by(&self, acl: &Acl) -> Vec<String> {
         self.refresh();
         kafka::topics_closed_by(&self.0.state.load().routing, acl)
@@ -254,8 +257,8 @@ impl Authorizer {
         let name = principal.name();
         let roles = || users.roles_of(name, id);
         let rights = Rights::new(&state.rules, subject, self.is_super_user(&principal), roles);
-        // The removal is checked after the roles are read, because a removed user loses the roles
-        // and their Denies.
+        // The removal is checked after the roles are read, because a removed user's roles no longer
+        // apply in full.
         if id.is_some_and(|id| users.is_removed(name, id)) {
             rights.of_removed_user()
         } else {

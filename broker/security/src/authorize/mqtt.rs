@@ -12,7 +12,7 @@ use super::{
     names::NameIndex,
     narrowing::Narrowing,
     rights::{Rights, Verdict},
-    routing::{Placement, Routing, SYS, has_own_topic_name},
+    routing::{Placement, Routing, SYS, has_own_topic_name, may_name_levels},
     rule::Rule,
 };
 use crate::{
@@ -286,7 +286,13 @@ impl MqttRights {
         let levels = split_first_level(topic);
         let on_topic = |permission| rights.on(permission, operation, Topic, stored_in?);
         let on_filter = |permission| rights.on_filter(permission, operation, levels, |_| true);
-        let first = on_topic(Deny).or_else(|| {
+        let on_overflowed_level = || {
+            if stored_in != Some(OVERFLOW_TOPIC) {
+                return None;
+            }
+            rights.on_level(Deny, operation, levels.0)
+        };
+        let first = on_topic(Deny).or_else(on_overflowed_level).or_else(|| {
             let deny = on_filter(Deny)?;
             self.exception(deny, operation, topic).or(Some(deny))
         });
@@ -528,15 +534,6 @@ impl MqttRights {
         self.rights.on(permission, Read, Topic, name)
     }
 
-    /// A rule on the Kafka topic that has the name of `level`.
-    fn own_topic_rule(&self, permission: Permission, level: &str) -> Option<&Rule> {
-        let rule = self.topic_rule(permission, level)?;
-        if !has_own_topic_name(level) {
-            return None;
-        }
-        Some(rule)
-    }
-
     /// The Allow on the Kafka topic `name`, unless the topic is also denied.
     fn open_topic(&self, name: &str) -> Option<&Rule> {
         let allow = self.topic_rule(Allow, name)?;
@@ -620,7 +617,7 @@ impl MqttRights {
         }
     }
 
-    /// A topic Deny, if all Kafka topics that hold records of the first level are denied.
+    /// A topic Deny that covers all records of the first level.
     fn topic_deny_covering(&self, level: &str) -> Option<&Rule> {
         if level == SYS {
             return None;
@@ -628,17 +625,19 @@ impl MqttRights {
         if filter::is_wildcard(level) {
             return self.rights.on_prefix(Deny, Read, Topic, "");
         }
-        let own = || self.own_topic_rule(Deny, level);
-        let overflow = || self.topic_rule(Deny, OVERFLOW_TOPIC);
-        match self.routing.placement(level) {
-            Placement::Undecided | Placement::Own => own(),
-            Placement::Moved | Placement::Both => overflow().and(own()),
-            // The level's own Kafka topic may still be created.
-            Placement::Overflow if self.own_topic_rule(Allow, level).is_some() => {
-                overflow().and(own())
-            }
-            Placement::Overflow => overflow(),
+
+        // A Deny on the level's own Kafka topic also covers the level in the overflow topic.
+        if let Some(deny) = self.rights.on_level(Deny, Read, level) {
+            return Some(deny);
         }
+
+        // With an Allow, the level's own Kafka topic is readable once it is created.
+        let is_only_in_overflow = self.routing.placement(level) == Placement::Overflow
+            && self.rights.on_level(Allow, Read, level).is_none();
+        if !is_only_in_overflow {
+            return None;
+        }
+        self.topic_rule(Deny, OVERFLOW_TOPIC)
     }
 
     fn topic_deny_overlapping(&self, level: &str) -> Option<&Rule> {
@@ -648,7 +647,7 @@ impl MqttRights {
         if filter::is_wildcard(level) {
             return self.rights.on_any(Deny, Read, Topic, |deny| {
                 let name = deny.acl.name.as_str();
-                acl::is_on_all(&deny.acl) || name == OVERFLOW_TOPIC || may_name_levels(deny)
+                acl::is_on_all(&deny.acl) || name == OVERFLOW_TOPIC || may_name_levels(&deny.acl)
             });
         }
 
@@ -657,7 +656,7 @@ impl MqttRights {
         {
             return Some(deny);
         }
-        self.own_topic_rule(Deny, level)
+        self.rights.on_level(Deny, Read, level)
     }
 
     /// An Allow on the Kafka topic that publishes under the first level go to.
@@ -682,7 +681,7 @@ impl MqttRights {
                 if acl::is_on_all(&allow.acl) || name == OVERFLOW_TOPIC {
                     return narrowing.add(allow, "#");
                 }
-                may_name_levels(allow)
+                may_name_levels(&allow.acl)
                     && match allow.acl.pattern {
                         PatternType::Literal => narrowing.add(allow, &format!("{name}/#")),
                         PatternType::Prefixed => narrowing.add(allow, "#"),
@@ -698,17 +697,6 @@ impl MqttRights {
             {
                 narrowing.add(overflow, narrowing.asked);
             }
-        }
-    }
-}
-
-/// Whether a literal or prefixed topic rule can match a Kafka topic that has a first level's name.
-fn may_name_levels(rule: &Rule) -> bool {
-    match rule.acl.pattern {
-        PatternType::Literal => has_own_topic_name(&rule.acl.name),
-        // The prefix may itself be a name that no level has, such as `.`.
-        PatternType::Prefixed => {
-            has_own_topic_name(&rule.acl.name) || has_own_topic_name(&format!("{}0", rule.acl.name))
         }
     }
 }

@@ -97,6 +97,9 @@ impl NameIndex {
         request: Request,
         accept: &mut impl FnMut(&Rule) -> bool,
     ) -> Option<&Rule> {
+        if permission == Permission::Deny && self.denies == 0 {
+            return None;
+        }
         let wildcard = self.wildcard.find(permission, request);
         wildcard.filter(|rule| accept(rule)).or_else(|| {
             [&self.prefixed, &self.literal].into_iter().find_map(|map| {

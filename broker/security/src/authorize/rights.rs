@@ -9,11 +9,12 @@ use mainstem_broker_mapping::filter::{self, Value, Values};
 use super::{
     Subject,
     names::NameIndex,
+    routing::has_own_topic_name,
     rule::{Request, Rule},
     rule_set::{PrincipalRules, RuleSet},
     trie::{FilterTrie, Search},
 };
-use crate::{Operation, Permission, ResourceType};
+use crate::{Operation, Permission, ResourceType, users::Roles};
 
 /// A decision with its cause.
 #[derive(Debug, Clone, Copy)]
@@ -21,7 +22,7 @@ pub(super) enum Verdict<'a> {
     SuperUser,
     /// This Allow or Deny decides.
     Rule(&'a Rule),
-    /// This filter Deny closes the topic over Kafka.
+    /// This Deny covers some of the topic's records, and so closes the topic over Kafka.
     Closed(&'a Rule),
     /// The rules of the login decide. True means allowed.
     Login(bool),
@@ -68,21 +69,21 @@ impl Rights {
         rules: &RuleSet,
         mut subject: Subject,
         is_super_user: bool,
-        roles: impl FnOnce() -> Vec<String>,
+        roles: impl FnOnce() -> Roles,
     ) -> Self {
         subject.host = subject.host.map(|host| host.to_canonical());
         let name = subject.principal.name();
         let roles = || {
-            match subject.login_rights.as_deref() {
-                None => roles(),
+            let mut roles = roles();
+            if let Some(login) = subject.login_rights.as_deref() {
                 // A stored user that has since taken the name is a different user, whose roles do
                 // not apply.
-                Some(login) if login.is_of_service => login.roles.clone(),
-                Some(login) => roles()
-                    .into_iter()
-                    .chain(login.roles.iter().cloned())
-                    .collect(),
+                if login.is_of_service {
+                    roles.held.clear();
+                }
+                roles.held.extend_from_slice(&login.roles);
             }
+            roles
         };
 
         Self {
@@ -152,6 +153,17 @@ impl Rights {
         let request = self.request(operation);
         self.names(kind)
             .find_map(|names| names.on(name, permission, request))
+    }
+
+    /// A rule on the Kafka topic that has the name of the first level `level`.
+    pub(super) fn on_level(
+        &self,
+        permission: Permission,
+        operation: Operation,
+        level: &str,
+    ) -> Option<&Rule> {
+        let rule = self.on(permission, operation, ResourceType::Topic, level)?;
+        has_own_topic_name(level).then_some(rule)
     }
 
     /// A rule on every resource whose name begins with `prefix`.

@@ -19,6 +19,8 @@ use mainstem_metadata::{
     schemas::DEAD_LETTER_SUFFIX,
 };
 
+use crate::{Acl, PatternType};
+
 /// The first level of the broker's statistics.
 pub(super) const SYS: &str = "$SYS";
 /// The filter after `$SYS` for the state topics of bridges, which are the only stored topics under
@@ -273,7 +275,23 @@ impl Routing {
         if level == SYS {
             return Some(BRIDGE_STATES);
         }
-        (!topic::is_reserved(level) && self.placement(level) != Placement::Own).then_some("#")
+        if topic::is_reserved(level) {
+            return None;
+        }
+
+        // The publishes of a closure stay in the overflow topic after the closure has ended.
+        let mut closures = self.routes.closures().iter();
+        let may_overflow = self.placement(level) != Placement::Own
+            || closures.any(|closure| closure.first_level() == level);
+        may_overflow.then_some("#")
+    }
+
+    /// Whether the overflow topic holds or may come to hold records of a first level whose own
+    /// Kafka topic the literal or prefixed topic rule `acl` matches.
+    pub(super) fn may_overflow_under(&self, acl: &Acl) -> bool {
+        // A prefix always matches some level that has no Kafka topic yet.
+        may_name_levels(acl)
+            && (acl.pattern == PatternType::Prefixed || self.overflowing_rest(&acl.name).is_some())
     }
 }
 
@@ -316,4 +334,15 @@ pub(super) fn has_own_topic_name(name: &str) -> bool {
         && name != OVERFLOW_TOPIC
         && internal_topics::find(name).is_none()
         && !super::is_protected_topic(name)
+}
+
+/// Whether a literal or prefixed topic rule can match a Kafka topic that has a first level's name.
+pub(super) fn may_name_levels(acl: &Acl) -> bool {
+    match acl.pattern {
+        PatternType::Literal => has_own_topic_name(&acl.name),
+        // The prefix may itself be a name that no level has, such as `.`.
+        PatternType::Prefixed => {
+            has_own_topic_name(&acl.name) || has_own_topic_name(&format!("{}0", acl.name))
+        }
+    }
 }

@@ -12,13 +12,15 @@ use super::{
     rule::{Change, Rule},
     trie::FilterTrie,
 };
-use crate::{Acl, Operation, Permission, ResourceType};
+use crate::{Acl, Operation, Permission, ResourceType, users::Roles};
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct RuleSet {
     /// The rules by user name. `*` means every user.
     users: Map<PrincipalRules>,
     roles: Map<PrincipalRules>,
+    /// The Denies among `roles`, which are all that binds the name of a removed user.
+    role_denies: Map<PrincipalRules>,
     /// The number of topic rules about Read or Write that are not on `*`.
     named_topic_rules: u32,
 }
@@ -51,6 +53,9 @@ impl RuleSet {
             self.users.edit(name, edit);
         } else if let Some(name) = acl.principal.strip_prefix(ROLE_PREFIX) {
             self.roles.edit(name, edit);
+            if !rule.is_allow() {
+                self.role_denies.edit(name, edit);
+            }
         }
 
         let is_topic_rule = acl.resource == ResourceType::Topic && acl::filter_of(acl).is_none();
@@ -70,16 +75,21 @@ impl RuleSet {
     pub(super) fn of(
         &self,
         user: &str,
-        roles: impl FnOnce() -> Vec<String>,
+        roles: impl FnOnce() -> Roles,
     ) -> Box<[Arc<PrincipalRules>]> {
         let roles = if self.roles.is_empty() {
-            Vec::new()
+            Roles::default()
         } else {
             roles()
         };
-        let of_roles = roles.iter().filter_map(|role| self.roles.get(role));
+        let of_roles = roles.held.iter().filter_map(|role| self.roles.get(role));
+        let of_former_roles = roles
+            .former
+            .iter()
+            .filter_map(|role| self.role_denies.get(role));
         let own = self.users.get(user).into_iter();
         own.chain(of_roles)
+            .chain(of_former_roles)
             .chain(self.users.get(WILDCARD))
             .cloned()
             .collect()

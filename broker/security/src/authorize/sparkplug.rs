@@ -31,6 +31,7 @@ use crate::{
     Operation::{Read, Write},
     Permission::{Allow, Deny},
     ResourceType::Topic,
+    users::Roles,
 };
 
 /// Returns the metrics topics in which `acl` withholds metrics from its principal.
@@ -56,12 +57,12 @@ pub(super) fn metrics_withheld_by(state: &CompiledAcls, acl: &Acl) -> Vec<String
 
     let mut alone = RuleSet::default();
     alone.change(Change::Add, &Arc::new(acl.clone()));
-    let by_acl = Rights::new(&alone, subject.clone(), false, Vec::new);
+    let by_acl = Rights::new(&alone, subject.clone(), false, Roles::default);
     if by_acl.source_denial(&state.routing).is_none() {
         return Vec::new();
     }
 
-    let rights = Rights::new(&state.rules, subject, false, Vec::new);
+    let rights = Rights::new(&state.rules, subject, false, Roles::default);
     let mut topics = state.routing.metrics_topics.clone();
     topics.retain(|topic| !rights.reads_by_name(topic));
     topics

@@ -142,10 +142,18 @@ impl Users {
         })
     }
 
-    /// Removes a user.
+    /// Checks that the Denies of the user's roles can stay with the name after a removal.
     ///
     /// # Errors
-    /// `ResourceNotFound` if there is no such user.
+    /// `InvalidRequest` if they cannot, because the cluster is below feature level 8.
+    pub fn check_denies_stay(&self, name: &str) -> Result<(), AdminError> {
+        self.store()?.removal(name).map(drop)
+    }
+
+    /// Removes a user. The Denies of its roles stay with the name until it is added again.
+    ///
+    /// # Errors
+    /// `ResourceNotFound` if there is no such user, and the error of [`Self::check_denies_stay`].
     pub fn remove<'a>(
         &'a self,
         caller: &'a Caller,
@@ -445,18 +453,11 @@ impl Users {
         records: Vec<(Vec<u8>, Vec<u8>)>,
     ) -> BoxFuture<'_, Result<(), AdminError>> {
         Box::pin(async move {
-            let users = records.iter().filter_map(|(key, value)| {
-                let super::record::Key::User(name) = super::record::Key::decode(key)? else {
-                    return None;
-                };
-                // A value that does not decode locks the user, as it did in the source cluster.
-                let record = Record::decode(value).unwrap_or_default();
-                Some((name.to_owned(), Record { id: None, ..record }))
-            });
-            let decide = |new: &Record, present: Option<Record>| Ok(present.or(Some(new.clone())));
-            self.store()?
-                .update_in(run, &users.collect::<Vec<_>>(), decide)
-                .await
+            let values = records
+                .into_iter()
+                .filter_map(|(key, value)| Some((Self::name_in_record(&key)?.to_owned(), value)));
+            let values: Vec<_> = values.collect();
+            self.store()?.restore(run, &values).await
         })
     }
 

@@ -19,6 +19,7 @@ mod leader;
 mod local;
 mod provision;
 pub(super) mod record;
+mod removed;
 mod store;
 pub(super) mod table;
 #[cfg(test)]
@@ -37,6 +38,7 @@ use tokio::sync::watch;
 pub use self::{
     credential::{ScramMechanism, generate_password},
     provision::{PlannedUser, Provisioned},
+    removed::Roles,
     validate::{PASSWORD_BYTES_MAX, USER_NAME_BYTES_MAX},
 };
 use self::{
@@ -159,16 +161,23 @@ impl Users {
 
     /// The roles of a user. Empty for an unknown user.
     pub fn roles(&self, name: &str) -> Vec<String> {
-        self.roles_of(name, None)
+        self.roles_of(name, None).held
     }
 
-    /// The roles of a user. With an `id`, the roles of an earlier or later user of the same name
-    /// are never returned.
-    pub(crate) fn roles_of(&self, name: &str, id: Option<UserId>) -> Vec<String> {
-        self.stored(name)
-            .filter(|stored| id.is_none() || stored.record.id == id)
-            .map(|stored| stored.record.roles)
-            .unwrap_or_default()
+    /// The roles whose rules bind a name. With an `id`, the roles of an earlier or later user of the
+    /// same name are never held.
+    pub fn roles_of(&self, name: &str, id: Option<UserId>) -> Roles {
+        self.0.local.table.roles(name, id)
+    }
+
+    /// Whether any user has `role`. This passes over all users.
+    pub fn has_member(&self, role: &str) -> bool {
+        self.0.local.table.has_member(role)
+    }
+
+    /// Whether the value of a record of the users' topic holds only the roles of a removed user.
+    pub fn is_removal(value: &[u8]) -> bool {
+        removed::decode(value).is_some()
     }
 
     /// The name and the id in a record of the users' topic. The record that creates a user has no id.

@@ -7,6 +7,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use mainstem_broker_core::{
     BrokerError, Core, ErrorCode, calls::Code, coordinator::InternalTopic, core::SecurityError,
     routing::Leader,
@@ -20,6 +21,7 @@ use super::{
     leader::{BATCH_BYTES, REQUEST_TIMEOUT, WriteError, Writer, write_bytes},
     local::{LocalCopy, PARTITION, RETRY_PAUSE},
     record::Record,
+    removed,
     wire::{Request, Response},
 };
 use crate::AdminError;
@@ -46,6 +48,9 @@ pub(super) struct Store {
 
 /// The next state of a user, where `None` removes the user, or the rejection of the change.
 pub(super) type Decision = Result<Option<Record>, AdminError>;
+
+/// The next value of a name, where `None` is a tombstone, or the rejection of the change.
+type NextValue = Result<Option<Bytes>, AdminError>;
 
 // === impl Store ===
 
@@ -92,15 +97,56 @@ impl Store {
         edits: &[(String, E)],
         decide: impl Fn(&E, Option<Record>) -> Decision + Sync,
     ) -> Result<(), AdminError> {
-        self.update_in(None, edits, decide).await
+        let next_value = |name: &str, edit: &E| {
+            let present = self.local.table.get(name).map(|stored| stored.record);
+            match decide(edit, present)? {
+                Some(record) => Ok(Some(record.encode())),
+                None => self.removal(name),
+            }
+        };
+        self.write(None, edits, next_value).await
     }
 
-    /// Like [`Store::update`]. With `restore_run`, fails once that run of a restore may not write.
-    pub(super) async fn update_in<E: Sync>(
+    /// Stores the values that a backup has for each name, except for the names of existing users.
+    /// With `run`, fails once that run of a restore may not write.
+    pub(super) async fn restore(
+        &self,
+        run: Option<Uuid>,
+        values: &[(String, Vec<u8>)],
+    ) -> Result<(), AdminError> {
+        let table = &self.local.table;
+        let next_value = |name: &str, value: &Vec<u8>| {
+            if let Some(stored) = table.get(name) {
+                return Ok(Some(stored.record.encode()));
+            }
+
+            if let Some(mut roles) = removed::decode(value) {
+                roles.extend(table.roles(name, None).former);
+                roles.sort_unstable();
+                roles.dedup();
+                return removed::value(&self.core.image(), name, &roles);
+            }
+
+            // A value that does not decode locks the user, as it did in the source cluster.
+            let record = Record::decode(value).unwrap_or_default();
+            Ok(Some(Record { id: None, ..record }.encode()))
+        };
+        self.write(run, values, next_value).await
+    }
+
+    /// The value that removes a user, and keeps the Denies of its roles with the name.
+    pub(super) fn removal(&self, name: &str) -> NextValue {
+        let roles = self.local.table.roles(name, None);
+        let roles = [roles.held, roles.former].concat();
+        removed::value(&self.core.image(), name, &roles)
+    }
+
+    /// Stores the value that `decide` returns for each name and edit.
+    async fn write<E: Sync>(
         &self,
         restore_run: Option<Uuid>,
         edits: &[(String, E)],
-        decide: impl Fn(&E, Option<Record>) -> Decision + Sync,
+        decide: impl Fn(&str, &E) -> NextValue + Sync,
     ) -> Result<(), AdminError> {
         let mut may_be_stored = false;
         let updating = self.update_all(restore_run, edits, &decide, &mut may_be_stored);
@@ -122,7 +168,7 @@ impl Store {
         &self,
         restore_run: Option<Uuid>,
         edits: &[(String, E)],
-        decide: &(impl Fn(&E, Option<Record>) -> Decision + Sync),
+        decide: &(impl Fn(&str, &E) -> NextValue + Sync),
         may_be_stored: &mut bool,
     ) -> Result<(), AdminError> {
         // The leader never sees a rejection, so the copy must be current before a change is
@@ -140,9 +186,7 @@ impl Store {
             while bytes < BATCH_BYTES
                 && let Some(next @ (name, edit)) = waiting.pop_front()
             {
-                let present = self.local.table.get(name).map(|stored| stored.record);
-                let value = decide(edit, present)?.map(|record| record.encode());
-                let write = (name.clone(), value);
+                let write = (name.clone(), decide(name, edit)?);
                 bytes += write_bytes(&write);
                 request.writes.push(write);
                 sent.push(next);

@@ -4,6 +4,8 @@
 //! entry   i64 offset of the record, 16 bytes remembered tag, u16 bytes of the name, name, value
 //! ```
 //!
+//! A [removed](super::removed) user that had roles keeps an entry, but counts as no user.
+//!
 //! The table is sharded, so that neither growth nor a listing holds up logins for long.
 
 use std::{
@@ -16,7 +18,11 @@ use mainstem_broker_mapping::UserId;
 use mainstem_record::{Offset, murmur2};
 use parking_lot::RwLock;
 
-use super::{credential::Tag, record::Record};
+use super::{
+    credential::Tag,
+    record::Record,
+    removed::{self, Roles},
+};
 
 const SHARDS: usize = 256;
 /// The position of the tag in an entry.
@@ -76,7 +82,36 @@ impl Table {
     }
 
     pub(super) fn id_of(&self, name: &str) -> Option<UserId> {
-        self.with(name, Entry::id)
+        self.with(name, |entry| entry.is_user().then(|| entry.id()))
+            .flatten()
+    }
+
+    /// The roles of a name. With an `id`, the roles of another user of that name are not held.
+    pub(super) fn roles(&self, name: &str, id: Option<UserId>) -> Roles {
+        let read = |entry: &Entry| {
+            let mut roles = Roles::default();
+            if let Some(former) = removed::decode(entry.value()) {
+                roles.former = former;
+            } else if id.is_none_or(|id| id == entry.id())
+                && let Some(record) = Record::decode(entry.value())
+            {
+                roles.held = record.roles;
+            }
+            roles
+        };
+        self.with(name, read).unwrap_or_default()
+    }
+
+    /// Whether any user has `role`.
+    pub(super) fn has_member(&self, role: &str) -> bool {
+        self.shards.iter().any(|shard| {
+            shard
+                .read()
+                .entries
+                .iter()
+                .filter_map(|entry| Record::decode(entry.value()))
+                .any(|record| record.roles.iter().any(|held| held == role))
+        })
     }
 
     /// Applies a record, and returns whether any user's rights may have changed.
@@ -85,6 +120,13 @@ impl Table {
             self.remove(name, offset);
             return true;
         };
+
+        if removed::decode(value).is_some() {
+            if let Some(entry) = Entry::new(name, offset, value) {
+                self.insert(name, entry);
+            }
+            return true;
+        }
 
         let Some(record) = Record::decode(value) else {
             tracing::error!(
@@ -105,7 +147,12 @@ impl Table {
             return false;
         };
         let id = entry.id();
-        match self.insert(name, entry).and_then(|old| old.decode()) {
+        let replaced = self.insert(name, entry);
+        if replaced.as_ref().is_some_and(|old| !old.is_user()) {
+            // The Denies of the removed user's roles end here.
+            return true;
+        }
+        match replaced.and_then(|old| old.decode()) {
             Some(old) => old.record.id != Some(id) || old.record.roles != record.roles,
             None => !record.roles.is_empty(),
         }
@@ -145,7 +192,10 @@ impl Table {
                 let name = entry.name();
                 let is_after = after.is_none_or(|after| name > after.as_bytes());
                 let precedes = |(last, _): &(Vec<u8>, Vec<u8>)| name < last.as_slice();
-                if is_after && (first.len() < limit || first.peek().is_some_and(precedes)) {
+                if is_after
+                    && (first.len() < limit || first.peek().is_some_and(precedes))
+                    && entry.is_user()
+                {
                     first.push((name.to_vec(), entry.value().to_vec()));
                 }
                 if first.len() > limit {
@@ -235,6 +285,11 @@ impl Entry {
         &self.0[self.value_at()..]
     }
 
+    /// False if the entry holds only the roles of a removed user.
+    fn is_user(&self) -> bool {
+        removed::decode(self.value()).is_none()
+    }
+
     fn id(&self) -> UserId {
         Record::id_in(self.value()).unwrap_or(UserId(self.offset().0))
     }
@@ -307,6 +362,22 @@ mod tests {
         assert!(table.apply("b", Offset(7), Some(&value(None, &["r"]))));
         assert!(table.apply("a", Offset(8), None));
         assert_eq!(table.id_of("a"), None);
+    }
+
+    #[test]
+    fn a_removed_user_leaves_only_its_roles_until_the_name_is_added_again() {
+        let (table, roles) = (Table::new(), vec!["r".to_owned()]);
+        table.apply("a", Offset(0), Some(&value(None, &["r"])));
+        table.apply("b", Offset(1), Some(&value(None, &[])));
+        assert!(table.apply("a", Offset(2), Some(&removed::encode(&roles))));
+        assert!(table.get("a").is_none() && table.id_of("a").is_none());
+        assert_eq!(table.page(None, 1)[0].0, "b");
+        assert_eq!(table.roles("a", None).former, roles);
+        assert!(table.roles("a", None).held.is_empty());
+
+        assert!(table.apply("a", Offset(3), Some(&value(None, &[]))));
+        assert_eq!(table.id_of("a"), Some(UserId(3)));
+        assert_eq!(table.roles("a", None), Roles::default());
     }
 
     #[test]

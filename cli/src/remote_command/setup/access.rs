@@ -6,7 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use mainstem_admin_api::api::{Rule, Rules};
+use mainstem_admin_api::{
+    api::{Rule, Rules},
+    slips,
+};
 use mainstem_broker::security::{
     Acl, Authorizer, FILTER_PREFIX, PatternType, Permission, ResourceType,
 };
@@ -17,7 +20,7 @@ use super::{
     file::Listed,
     plan::{Action, Kind, Phase, Planner},
 };
-use crate::remote_command::{CommandError, lifted_denies::lifted_denies, output, spelling};
+use crate::remote_command::{CommandError, output, spelling};
 
 /// The Kafka topics that gain or lose MQTT topics in an apply.
 #[derive(Default)]
@@ -193,7 +196,10 @@ impl<'a> Planner<'a> {
             }
             self.change(Action::Add, Kind::Users, name, Some(*line), vec![roles]);
             // One request stores the user with its roles and its password.
-            let body = json!({ "name": name, "roles": item.roles, "no_password": no_password });
+            let mut body = json!({ "name": name, "roles": item.roles, "no_password": no_password });
+            if !slips::in_user(name, &item.roles).is_empty() {
+                body["verbatim"] = true.into();
+            }
             let request = self.request(Phase::Users, "/users/add", body);
             request.password_file.clone_from(&item.password_file);
         }
@@ -210,14 +216,13 @@ impl<'a> Planner<'a> {
 
     fn prune_users(&mut self) -> Result<(), CommandError> {
         let Self { file, cluster, .. } = *self;
-        let denies = Vec::from_iter(
-            cluster
-                .acls
-                .iter()
-                .chain(file.acls.keys())
-                .filter(|acl| acl.permission == Permission::Deny)
-                .map(Rule::from),
-        );
+        let denied_roles: BTreeSet<_> = cluster
+            .acls
+            .iter()
+            .chain(file.acls.keys())
+            .filter(|acl| acl.permission == Permission::Deny)
+            .filter_map(|acl| acl.principal.strip_prefix("Role:"))
+            .collect();
 
         let mut has_pruned = false;
         for (name, user) in &cluster.users {
@@ -229,11 +234,13 @@ impl<'a> Planner<'a> {
                     format!("pruning would remove {name}, who runs this command: list that user");
                 return Err(CommandError::rejected(text));
             }
-            if let Some(deny) = lifted_denies(name, &user.roles, &denies).first() {
+            let mut roles = user.roles.iter();
+            if !cluster.stored.keeps_role_denies
+                && let Some(role) = roles.find(|role| denied_roles.contains(role.as_str()))
+            {
                 return Err(CommandError::rejected(format!(
-                    "pruning the user {name} would lift a Deny of {} for its certificate or token: keep \
-                     the user in the file, or run `mainstem user retire` first",
-                    deny.principal
+                    "below feature level 8, pruning the user {name} would lift a Deny of Role:{role} for \
+                     its certificate or token: keep the user in the file, or run `mainstem user retire` first"
                 )));
             }
 
@@ -287,11 +294,16 @@ impl<'a> Planner<'a> {
             ),
         ] {
             let acls = acls.iter().filter(|acl| acl.permission == permission);
-            let rules = Vec::from_iter(acls.map(|acl| Rule::from(*acl)));
-            if !rules.is_empty() {
-                let body = serde_json::to_string(&Rules { acls: rules })?;
-                self.request(phase, path, body).subject = "the ACLs".to_owned();
+            let rules = Vec::from_iter(acls.clone().map(|acl| Rule::from(*acl)));
+            if rules.is_empty() {
+                continue;
             }
+
+            let mut body = serde_json::to_value(Rules { acls: rules })?;
+            if path == "/acls/add" && acls.flat_map(|acl| slips::in_acl(acl)).next().is_some() {
+                body["verbatim"] = true.into();
+            }
+            self.request(phase, path, body).subject = "the ACLs".to_owned();
         }
         Ok(pruned.iter().any(|acl| acl.permission == Permission::Allow))
     }

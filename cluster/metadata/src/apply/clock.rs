@@ -28,7 +28,7 @@ pub(super) fn record(
             })
             .collect();
         if !moved.is_empty() {
-            security::alter_bans(image, &moved, &[], i64::MIN)?;
+            security::replace_bans(image, &moved, &[], i64::MIN)?;
         }
         if image.clock.steps.len() == CLOCK_STEPS_MAX {
             image.clock.steps.pop_front();

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
+    FeatureLevel,
     command::{Applied, ApplyError},
     image::Image,
     security::{Acl, BanTarget, QuotaChange, Reissued, SecurityState},
@@ -52,7 +53,24 @@ pub(super) fn alter_quotas(
     })
 }
 
+/// Applies `AlterBans`. From feature level 8 on, an added ban never replaces a longer one.
 pub(super) fn alter_bans(
+    image: &mut Image,
+    add: &[(BanTarget, Option<i64>)],
+    remove: &[BanTarget],
+    now_ms: i64,
+) -> Result<Applied, ApplyError> {
+    let mut add = add.to_vec();
+    if image.feature_level >= FeatureLevel::V8 {
+        add.retain(|(target, until_ms)| {
+            remove.contains(target) || !image.security.is_banned_until(target, *until_ms)
+        });
+    }
+    replace_bans(image, &add, remove, now_ms)
+}
+
+/// Drops the bans that have ended or are in `remove`, and stores each of `add` with exactly its end.
+pub(super) fn replace_bans(
     image: &mut Image,
     add: &[(BanTarget, Option<i64>)],
     remove: &[BanTarget],
@@ -117,7 +135,7 @@ fn change(image: &mut Image, edit: impl FnOnce(&mut SecurityState)) -> Result<Ap
 mod tests {
     use super::*;
     use crate::{
-        Command, FeatureLevel, apply,
+        Command, apply,
         security::{EntityName, Operation, PatternType, Permission},
         security::{QuotaEntity, QuotaKey, ResourceType},
         snapshot,
@@ -223,6 +241,25 @@ mod tests {
         apply(&mut read, 3, &ban("d", None, 10)).unwrap();
         let left = ["a", "b", "d"].map(|name| BanTarget::User(name.to_owned()));
         assert!(read.security.bans.keys().eq(&left));
+    }
+
+    #[test]
+    fn from_level_8_on_an_added_ban_only_lengthens_the_stored_one() {
+        let mut image = Image {
+            feature_level: FeatureLevel::V8,
+            ..Image::default()
+        };
+        let target = BanTarget::User("a".to_owned());
+        for (added, stored) in [
+            (Some(50), Some(50)),
+            (Some(5), Some(50)),
+            (Some(70), Some(70)),
+            (None, None),
+            (Some(90), None),
+        ] {
+            apply(&mut image, 1, &ban("a", added, 0)).unwrap();
+            assert_eq!(image.security.bans.get(&target), Some(&stored));
+        }
     }
 
     #[test]

@@ -385,7 +385,7 @@ pub enum Command {
     /// Removes and adds bans, and drops expired bans. Returns [`Applied::SecurityAltered`].
     AlterBans {
         /// The targets to ban, each with the wall time in milliseconds at which the ban ends.
-        /// `None` is a permanent ban.
+        /// `None` is a permanent ban. From feature level 8 on, a longer ban of the target stays.
         add: Vec<(BanTarget, Option<i64>)>,
         /// The targets whose bans are lifted. Applied before `add`.
         remove: Vec<BanTarget>,

@@ -107,8 +107,8 @@ function Remove({ name }: { name: string }) {
         and closes the user's connections.
       </p>
       <p>
-        A certificate or token with this name can still log in, without the Denies of the user's roles. To keep it out,
-        ban the user first.
+        A certificate or token with this name can still log in, and stays bound by the Denies of the user's roles. To
+        keep it out, ban the user first.
       </p>
       <p>Subscribers no longer get the user's retained messages, unless you keep them.</p>
       <Check label="Keep the retained messages" name="keep" />

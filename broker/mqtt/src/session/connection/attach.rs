@@ -14,7 +14,10 @@ use crate::{
     rules::Standing,
     session::{
         inbox::WindowRule,
-        lifecycle::connect_queue::{Cancellation, QueuedConnect},
+        lifecycle::{
+            DisplacementAudit,
+            connect_queue::{Cancellation, QueuedConnect},
+        },
         retained::join::Interrupted,
         state::{SessionEntry, SessionState, encode, machine::Connect},
         subscriptions::grants::PresentEnds,
@@ -63,11 +66,18 @@ impl Connections {
         };
         self.wills.authorize_will(&caller, &mut request.will)?;
 
+        let mut displacement = DisplacementAudit::new(&self.sessions, &caller, user.as_deref());
         loop {
-            let entry =
-                Box::pin(self.lifecycle.acquire(&caller, user.as_ref(), &mut queued)).await?;
+            let entry = Box::pin(self.lifecycle.acquire(
+                &caller,
+                user.as_ref(),
+                &mut queued,
+                &mut displacement,
+            ))
+            .await?;
             // The claim may have been this node's first contact with the others after a pause.
             self.core.env.clocks_compared().await;
+            displacement.check_local(&entry.state.lock());
             queued
                 .run_takeover_step(pin!(
                     self.lifecycle.drain_connection(&entry, user.as_deref())
@@ -81,6 +91,7 @@ impl Connections {
                 if state.is_gone() {
                     continue;
                 }
+                displacement.check_local(&state);
                 (
                     self.sessions.standing(&state, user.as_deref()),
                     state.claimed_for() == user.as_ref(),
@@ -96,7 +107,7 @@ impl Connections {
                     Err(_) => return Err(ConnectError::Unavailable),
                 }
             }
-            request.clean_start |= standing == Standing::Over;
+            request.clean_start |= matches!(standing, Standing::Over | Standing::Displaced);
             let connected = self
                 .connect_entry(&entry, &caller, user, &request, mount_point, &mut queued)
                 .await;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mainstem_broker_core::{Caller, ErrorCode, routing::wire::Claim};
 use mainstem_broker_mapping::User;
 
-use super::{SessionLifecycle, connect_queue::QueuedConnect};
+use super::{DisplacementAudit, SessionLifecycle, connect_queue::QueuedConnect};
 use crate::{
     limits::{CLAIM_ATTEMPTS_MAX, CLAIM_CATCH_UP_WAIT, CLAIM_PAUSE},
     rules::Standing,
@@ -21,12 +21,13 @@ use crate::{
 
 impl SessionLifecycle {
     /// Makes this node the owner of a client's session, and returns the entry with the state that
-    /// the last owner left. Another user's session stays with its owner.
+    /// the last owner left. Another user's session stays with its owner, unless `user` displaces it.
     pub(crate) async fn acquire(
         self: &Arc<Self>,
         caller: &Caller,
         user: Option<&Arc<User>>,
         queued: &mut QueuedConnect<'_, '_>,
+        displacement: &mut DisplacementAudit<'_>,
     ) -> Result<Arc<SessionEntry>, ConnectError> {
         let client = &caller.client_id;
         let mut term = 0;
@@ -34,7 +35,7 @@ impl SessionLifecycle {
             // Ask outside the lock, because the other node's own release request would wait for
             // that lock.
             let released = self
-                .request_release(client, user.map(Arc::as_ref), queued)
+                .request_release(client, user.map(Arc::as_ref), queued, displacement)
                 .await?;
             if self.needs_claim(client) {
                 queued.take_slot().await?;
@@ -90,7 +91,8 @@ impl SessionLifecycle {
     ) -> Result<bool, ConnectError> {
         let seems_foreign = || {
             let user = self.sessions.owners.user(client);
-            Standing::of(self.rules.as_deref(), user.as_deref(), claimant) == Standing::Foreign
+            Standing::of(self.rules.as_deref(), client, user.as_deref(), claimant)
+                == Standing::Foreign
         };
         if self.rules.is_none() || !seems_foreign() {
             return Ok(false);

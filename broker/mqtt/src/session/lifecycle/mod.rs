@@ -4,6 +4,7 @@
 mod acquire;
 pub(crate) mod connect_queue;
 mod detach;
+mod displacement;
 mod ended_claims;
 mod release;
 mod stop;
@@ -13,7 +14,9 @@ use std::sync::Arc;
 
 use mainstem_broker_core::Core;
 
-pub(crate) use self::{ended_claims::EndedClaims, stop::WaitingWills};
+pub(crate) use self::{
+    displacement::DisplacementAudit, ended_claims::EndedClaims, stop::WaitingWills,
+};
 use super::{
     claims::Claims,
     presence::ConnectionEvents,

@@ -4,7 +4,7 @@
 //! The owner ends the connection as in a takeover, stores the connection's publishes and will, and
 //! writes the session's last state. So the new owner finds no due will, and nothing of the old
 //! connection is in flight. If the owner does not answer, the new owner publishes the will from the
-//! session's record. The owner does nothing if the connecting user is not the session's user.
+//! session's record. The owner does nothing if the connecting user may not have the client id.
 //!
 //! ```text
 //! MQTT_SESSIONS call   version, client id, the connecting user unless anonymous   -> version
@@ -22,7 +22,7 @@ use mainstem_broker_mapping::User;
 use mainstem_metadata::FeatureLevel;
 use mainstem_peers::Service;
 
-use super::{SessionLifecycle, connect_queue::QueuedConnect};
+use super::{DisplacementAudit, SessionLifecycle, connect_queue::QueuedConnect};
 use crate::{
     limits::RELEASE_TIMEOUT,
     rules::Standing,
@@ -84,6 +84,7 @@ impl SessionLifecycle {
         client: &str,
         user: Option<&User>,
         queued: &mut QueuedConnect<'_, '_>,
+        displacement: &mut DisplacementAudit<'_>,
     ) -> Result<Option<Claim>, ConnectError> {
         let here = self.sessions.entries.get(client);
         let may_be_elsewhere = match here {
@@ -94,7 +95,7 @@ impl SessionLifecycle {
         if !may_be_elsewhere {
             return Ok(None);
         }
-        Box::pin(self.call_present_owner(client, user, queued)).await
+        Box::pin(self.call_present_owner(client, user, queued, displacement)).await
     }
 
     /// Asks the owner that the applied records name to release a session, and meanwhile checks that
@@ -104,6 +105,7 @@ impl SessionLifecycle {
         client: &str,
         user: Option<&User>,
         queued: &mut QueuedConnect<'_, '_>,
+        displacement: &mut DisplacementAudit<'_>,
     ) -> Result<Option<Claim>, ConnectError> {
         let owners = &self.sessions.owners;
         let applied = owners.claim(client);
@@ -112,10 +114,12 @@ impl SessionLifecycle {
             let _ = owners.apply_committed(owners.part_of(client)).await;
             Ok(())
         };
+        displacement.check_stored();
         try_join(catching_up, self.call_owner(applied, client, user, queued)).await?;
 
         let present = owners.claim(client);
         if present != applied {
+            displacement.check_stored();
             self.call_owner(present, client, user, queued).await?;
         }
         Ok(present)
@@ -174,8 +178,8 @@ impl SessionLifecycle {
     }
 
     /// Gives up a session at another node's request: ends the local connection, and returns when
-    /// the client's publishes, will and session state are stored. Does nothing if the session
-    /// belongs to a user other than `claimant`.
+    /// the client's publishes, will and session state are stored. Does nothing if `claimant` may
+    /// not have the client id.
     async fn release_session(self: &Arc<Self>, client: &str, claimant: Option<&User>) {
         // Wait for an acquisition in flight, after which the session has an entry.
         drop(self.sessions.owners.acquiring(client).lock().await);

@@ -245,8 +245,10 @@ impl Admission<'_> {
                 }
 
                 let claimant = claimant(records);
-                let is_foreign =
-                    || Standing::of(rules, user.as_deref(), claimant.as_ref()) == Standing::Foreign;
+                let is_foreign = || {
+                    Standing::of(rules, client, user.as_deref(), claimant.as_ref())
+                        == Standing::Foreign
+                };
                 // The owner's own claim is always admitted, because the owner knows best who the
                 // session's user is.
                 let is_admitted = present == Some(new)

@@ -26,8 +26,14 @@ impl Sessions {
     /// another user, or is over. A session that has ended belongs to no user.
     pub(crate) fn standing(&self, state: &SessionState, claimant: Option<&User>) -> Standing {
         let user = state.user().map(Arc::as_ref);
-        match Standing::of(self.rules.as_deref(), user, claimant) {
-            Standing::Foreign if !state.is_online() && !state.is_persistent() => Standing::Over,
+        let has_ended = !state.is_online() && !state.is_persistent();
+        match Standing::of(
+            self.rules.as_deref(),
+            &state.caller().client_id,
+            user,
+            claimant,
+        ) {
+            Standing::Foreign | Standing::Displaced if has_ended => Standing::Over,
             standing => standing,
         }
     }

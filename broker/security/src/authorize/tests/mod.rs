@@ -16,7 +16,7 @@ use mainstem_record::TopicId;
 use uuid::Uuid;
 
 use super::{MqttRights, Resource, Subject, rights::Rights, state::CompiledAcls};
-use crate::{Acl, Operation, PatternType, Permission, ResourceType};
+use crate::{Acl, Operation, PatternType, Permission, ResourceType, users::Roles};
 
 const OVERFLOW: &str = mainstem_config::OVERFLOW_TOPIC;
 const SUPER_USER: &str = "root";
@@ -130,7 +130,10 @@ impl Fixture {
 
     fn rights(&self, subject: &Subject) -> Rights {
         let name = subject.principal.name();
-        let roles = || Vec::from_iter(name.starts_with('a').then(|| ROLE.to_owned()));
+        let roles = || Roles {
+            held: Vec::from_iter(name.starts_with('a').then(|| ROLE.to_owned())),
+            former: Vec::new(),
+        };
         Rights::new(&self.0.rules, subject.clone(), name == SUPER_USER, roles)
     }
 

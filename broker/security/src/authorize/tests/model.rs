@@ -176,7 +176,10 @@ impl Model {
     }
 
     fn rules_with(&self, permission: Permission, operation: Operation, client_id: &str) -> Rules {
-        let mut rules = Rules::default();
+        let mut rules = Rules {
+            are_denies: permission == Permission::Deny,
+            ..Rules::default()
+        };
         let values = [("%u", self.subject.principal.name()), ("%c", client_id)];
         for acl in &self.acls {
             if acl.permission != permission || ![operation, Operation::All].contains(&acl.operation)
@@ -203,6 +206,7 @@ impl Model {
 /// Those with one permission on one operation.
 #[derive(Default)]
 struct Rules {
+    are_denies: bool,
     topics: Vec<Acl>,
     filters: Vec<String>,
 }
@@ -220,7 +224,14 @@ impl Rules {
     }
 
     fn on(&self, record: &Record) -> bool {
-        record.stored_in.is_some_and(|name| self.on_topic(name)) || self.on_filter(&record.topic)
+        let (level, _) = split_first_level(&record.topic);
+        let is_on_overflowed_level = self.are_denies
+            && record.stored_in == Some(OVERFLOW)
+            && !matches!(level, "" | "$x")
+            && self.on_topic(level);
+        record.stored_in.is_some_and(|name| self.on_topic(name))
+            || is_on_overflowed_level
+            || self.on_filter(&record.topic)
     }
 }
 
@@ -299,7 +310,10 @@ proptest! {
             let denies = model.rules_with(Permission::Deny, operation, "+");
             for name in ["a", "c", "e", "_p", OVERFLOW] {
                 let mut held = records.iter().filter(|record| record.stored_in == Some(name));
+                // A prefix also matches levels that have no topic.
+                let has_prefix = denies.topics.iter().any(|acl| acl.pattern == PatternType::Prefixed);
                 let has_denied = held.any(|record| denies.on(record))
+                    || (name == OVERFLOW && has_prefix)
                     || (name == OVERFLOW && denies.on_filter("$SYS/broker/connection/a/state"));
                 prop_assert_eq!(
                     fixture.kafka(&case.subject, operation, Resource::Topic(name)),

@@ -49,6 +49,8 @@ async fn a_removed_user_gains_nothing_from_its_removal_or_its_successor() {
     assert_eq!(writes(&old), [false, true, false]);
     users.remove(&admin, "ann").await.expect("removed");
     assert_eq!(writes(&old), [false; 3]);
+    // A certificate logs the name in without a stored user.
+    assert_eq!(writes(&logged_in("ann", None)), [false; 3]);
     add("ops").await.expect("added");
     assert_eq!(writes(&old), [false; 3]);
     assert_eq!(

@@ -192,6 +192,40 @@ fn a_filter_deny_closes_the_topics_that_could_hold_a_match() {
 }
 
 #[test]
+fn a_topic_deny_covers_its_level_in_the_overflow_topic() {
+    let mut base = fixture("allow User:* all topic *");
+    base.route("spilled");
+    for own in ["sensors", "spilled", "changelog"] {
+        base.create_topic(own);
+    }
+    base.close_topic("changelog");
+
+    for (name, level, closes) in [
+        ("sensors", "sensors", false),
+        ("spilled", "spilled", true),
+        ("changelog", "changelog", true),
+        ("undecided", "undecided", true),
+        ("sens…", "sensible", true),
+    ] {
+        let deny = acl(&format!("deny User:alice all topic {name}"));
+        let closed = topics_closed_by(&base.0.routing, &deny);
+        assert_eq!(closed, Vec::from_iter(closes.then_some(OVERFLOW)), "{name}");
+
+        let mut denying = base.clone();
+        denying.add([deny]);
+        for operation in [Read, Write] {
+            assert_eq!(denying.kafka(&alice(), operation, Topic(OVERFLOW)), !closes);
+        }
+        assert!(denying.kafka(&alice(), Describe, Topic(OVERFLOW)));
+
+        let (rights, topic) = (denying.mqtt(&alice()), format!("{level}/x"));
+        assert!(!rights.may_read(&topic, Some(OVERFLOW)) && !rights.may_write(&topic, OVERFLOW));
+        assert!(rights.narrow(&topic).is_empty());
+        assert!(rights.may_read("other/x", Some(OVERFLOW)));
+    }
+}
+
+#[test]
 fn unsafe_names_and_ids_gain_nothing_by_placeholders() {
     let allowing = fixture("allow User:* all topic mqtt:d/%u/#; allow User:* all topic mqtt:d/%c");
     let denying = fixture("allow User:* all topic d; deny User:* all topic mqtt:d/%c");

@@ -1,0 +1,105 @@
+//! Keeps the Denies of a removed user's roles with the name.
+//!
+//! A certificate or a token logs in without a stored user, but only a stored user has roles. So a
+//! plain removal would lift the Denies of those roles, and a device would gain rights by it. Instead
+//! of a tombstone, the removal of a user with roles therefore stores a value that lists them. The
+//! name is then no user, and only the Denies of those roles bind it, until it is added again.
+//!
+//! ```text
+//! value of a removed user   u8 128, varint number of roles, and each as text
+//! ```
+//!
+//! The value needs feature level 8. Below that level, a removal that would lift a Deny is rejected.
+
+use bytes::Bytes;
+use mainstem_broker_core::codec::{Reader, Writer};
+use mainstem_metadata::{FeatureLevel, Image};
+
+use super::validate::invalid;
+use crate::{AclFilter, AdminError, BanTarget, Permission};
+
+/// The first byte of the value, where the value of a user has its version.
+const REMOVED: u8 = 128;
+
+/// The roles whose rules bind a name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Roles {
+    /// The roles whose Allows and Denies apply.
+    pub held: Vec<String>,
+    /// The roles that the name had when its user was removed. Only their Denies apply.
+    pub former: Vec<String>,
+}
+
+pub(super) fn encode(roles: &[String]) -> Bytes {
+    let mut writer = Writer::new(REMOVED);
+    writer.varint(roles.len() as u64);
+    for role in roles {
+        writer.text(role);
+    }
+    writer.finish()
+}
+
+/// Returns the roles in the value of a removed user, or `None` for any other value.
+pub(super) fn decode(value: &[u8]) -> Option<Vec<String>> {
+    let mut reader = Reader::new(value);
+    reader.u8().filter(|kind| *kind == REMOVED)?;
+    let roles = reader.list(|reader| reader.text().map(str::to_owned))?;
+    reader.rest().is_empty().then_some(roles)
+}
+
+/// Returns the value that removes the user `name`, who has `roles`. `None` is a tombstone.
+///
+/// # Errors
+/// The removal would lift a Deny, because the cluster is below feature level 8.
+pub(super) fn value(
+    image: &Image,
+    name: &str,
+    roles: &[String],
+) -> Result<Option<Bytes>, AdminError> {
+    if roles.is_empty() {
+        return Ok(None);
+    }
+    if image.feature_level >= FeatureLevel::V8 {
+        return Ok(Some(encode(roles)));
+    }
+
+    // A retired name cannot log in at all.
+    let target = BanTarget::User(name.to_owned());
+    if image.security.is_banned_until(&target, None) {
+        return Ok(None);
+    }
+
+    match roles.iter().find(|role| has_deny(image, role)) {
+        None => Ok(None),
+        Some(role) => Err(invalid(format!(
+            "below feature level 8, removing {name} would lift the Denies of Role:{role} for its \
+             certificate or token; use `mainstem user retire`, or first take the role away with \
+             `mainstem user passwd`"
+        ))),
+    }
+}
+
+fn has_deny(image: &Image, role: &str) -> bool {
+    let filter = AclFilter {
+        principal: Some(format!("Role:{role}")),
+        ..AclFilter::default()
+    };
+    let mut acls = filter.candidates(&image.security);
+    acls.any(|acl| acl.permission == Permission::Deny)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::record::Record, *};
+
+    #[test]
+    fn the_format_is_as_documented_and_is_not_that_of_a_user() {
+        let roles = vec!["r".to_owned()];
+        let value = encode(&roles);
+        assert_eq!(&value[..], b"\x80\x01\x01r");
+        assert_eq!(decode(&value), Some(roles));
+        assert!((0..value.len()).all(|end| decode(&value[..end]).is_none()));
+        assert!(Record::decode(&value).is_none());
+        assert_eq!(decode(&Record::default().encode()), None);
+    }
+}
