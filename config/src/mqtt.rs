@@ -16,9 +16,16 @@ pub enum V3Rejection {
     Disconnect,
     /// The message is acknowledged and dropped.
     AckAndDrop,
+    /// A message that its publisher may not publish is acknowledged and dropped. Any other
+    /// rejection closes the connection.
+    DropDenied,
 }
 
-words!(V3Rejection { "disconnect" => V3Rejection::Disconnect, "drop" => V3Rejection::AckAndDrop });
+words!(V3Rejection {
+    "disconnect" => V3Rejection::Disconnect,
+    "drop" => V3Rejection::AckAndDrop,
+    "drop-denied" => V3Rejection::DropDenied
+});
 
 /// The strategy by which a shared subscription chooses the member for a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -261,9 +268,10 @@ section! {
         /// Seconds between updates of the `$SYS` topics; 0 disables them.
         "mqtt.sys.interval" => sys_interval_s: u64 = 10, Long, ints(0, 86_400);
         /// How to reject a PUBLISH in MQTT 3, which has no negative acknowledgement: `disconnect`
-        /// closes the connection, `drop` acknowledges the message and discards it.
+        /// closes the connection, `drop` acknowledges the message and discards it, and
+        /// `drop-denied` discards only what the ACLs deny, as Mosquitto does.
         "mqtt.v3.refusal" => v3_refusal: V3Rejection = V3Rejection::Disconnect, String,
-            Allowed::OneOf(&["disconnect", "drop"]);
+            Allowed::OneOf(&["disconnect", "drop", "drop-denied"]);
         /// How a shared subscription chooses the member for a message: `round_robin` takes turns,
         /// `sticky` keeps one member until it leaves, `hash_topic` hashes the topic, and
         /// `hash_clientid` the publisher's client id. Set the same value on every node.

@@ -18,6 +18,8 @@ const PACKET_BYTES_MAX: i64 = 15_000_000;
 const WRITE_STALL_MS_MAX: i64 = 3_600_000;
 /// The largest value of `mqtt.qos0.backlog.messages`.
 const QOS0_BACKLOG_MAX: i64 = 1_000_000;
+const DENIED_NOTE: &str = "as in Mosquitto, an MQTT 3 publish that the ACLs deny is acknowledged \
+    and dropped. mqtt.v3.refusal = \"disconnect\" closes the connection instead";
 const HISTORY_NOTE: &str = "the right to read a topic includes its history: a subscription to \
     $replay/FROM/FILTER gets messages that were published before it. \
     mqtt.max.replays.per.client = 0 switches $replay off";
@@ -116,6 +118,7 @@ impl Settings {
         listeners::map(conf, source, &mut settings)?;
         if settings.has_security {
             settings.security(source, dir)?;
+            settings.notes.push(DENIED_NOTE.to_owned());
         }
         settings.notes.push(HISTORY_NOTE.to_owned());
         Ok(settings)
@@ -138,7 +141,7 @@ impl Settings {
         self.set("mqtt.max.packet.size", PACKET_BYTES_MAX);
         self.set("mqtt.max.session.expiry.interval", NEVER);
         self.set("mqtt.persistent.client.expiration", NEVER);
-        self.set("mqtt.v3.refusal", "drop");
+        self.set("mqtt.v3.refusal", "drop-denied");
         self.qos0_limits(conf)?;
 
         for (name, key, range) in NUMBERS {

@@ -94,3 +94,18 @@ def test_a_filter_deny_binds_a_producer(start, tmp_path):
         producer.flush(LIMIT_S)
     assert errors == [KafkaError.TOPIC_AUTHORIZATION_FAILED, None]
     assert pump.message()[:2] == ("commands/pump", b"close")
+
+
+def test_an_mqtt_3_publish_is_dropped_only_if_the_acls_deny_it(start, tmp_path):
+    (tmp_path / "acls").write_text("topic readwrite meters/#\n")
+    node, address = start(f"acl_file {tmp_path}/acls\n")
+    login = ("--config", tmp_path / "node/mainstem.toml")
+    meter = PacketClient(address, "meter")
+    assert meter.publish("meters/1", b"stored") == 0
+    assert meter.publish("valves/main", b"denied") == 0
+
+    for config, payload in (("max.message.bytes=2000", b"x" * 5000), ("mqtt.access=read", b"small")):
+        ask(node, "topic", "alter", "mqtt", config, *login, "--yes")
+        meter = PacketClient(address, "meter")
+        meter.send(meter.publish_packet("meters/1", payload))
+        assert meter.read() is None

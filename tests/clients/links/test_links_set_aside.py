@@ -10,7 +10,7 @@ from harness.bad_line import BadLine
 from harness.command_line import CommandLine
 from harness.kafka_link import linked
 from harness.kafka_remote import Side
-from harness.mqtt_link import device, mosquitto, publish_all, wait_drained, wait_link
+from harness.mqtt_link import device, mosquitto, publish_all, stored, wait_drained, wait_link
 from harness.scripted_remote import ACCEPT, DISCARD, NOT_AUTHORIZED, QUOTA_EXCEEDED, TOO_LARGE, ScriptedRemote
 from harness.wait import let_pass, until
 from links.test_links_mqtt import cli, numbers, url, wait_blocked  # noqa: F401 a fixture
@@ -257,3 +257,16 @@ def test_a_retry_goes_on_after_a_restart_of_the_link(broker, cli):
         cli.run("link", "resume", "again")
         wait_set_aside(broker, "again", {})
         assert remote.last_arrivals()["again"] == numbers(3)
+
+
+def test_a_message_above_the_limit_of_a_mainstem_topic_blocks_or_is_set_aside(broker, cli, make_broker):
+    centre = make_broker("small-topic")
+    Api(centre).post("/topics/create", name="sized", partitions=1, configs={"max.message.bytes": "2000"})
+    cli.run("link", "add", "sized", "--url", url(centre), "--out", "sized/#")
+    publish_all(broker, "sized/a", ["small", "x" * 5000])
+    assert "message too large" in wait_blocked(broker, "sized")["last_error"]
+
+    publish_all(broker, "sized/a", ["behind it"])
+    cli.run("link", "alter", "sized", *SET_ASIDE)
+    wait_set_aside(broker, "sized", {"sized/a": 2})
+    assert set(stored(centre, "sized")) == {"small"}

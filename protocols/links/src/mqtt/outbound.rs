@@ -404,7 +404,7 @@ impl<'a> Outbound<'a> {
         }
 
         let how = format!("rejected it: {}", explain(ack.reason, &ack.properties));
-        if is_throttling(ack.reason) {
+        if is_throttling(ack.cause()) {
             self.repeat(&record, flight.sample, &how);
         } else if sets_aside(&self.link.remote.spec) {
             self.set_aside(&record, &how);

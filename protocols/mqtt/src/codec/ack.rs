@@ -3,12 +3,16 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{
-    DecodeError, EncodeError, Limits, PacketId, Peer, Properties, ReasonCode, Version,
+    DecodeError, EncodeError, Limits, PacketId, Peer, Properties, PropertyId, PropertyWriter,
+    ReasonCode, Utf8Str, Version,
     packet::PacketType,
     properties::{Allowed, Budget},
     read::Reader,
     write::{self, Explain},
 };
+
+/// The reason string that tells a message which is too large from an exceeded quota. Links read it.
+const TOO_LARGE: &str = "message too large";
 
 /// The packet type of an acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -69,6 +73,35 @@ impl AckKind {
 }
 
 impl Ack {
+    /// The answer to a PUBLISH. PUBACK and PUBREC have no code for a message that is too large
+    /// (tables 3-4 and 3-5), so such a message gets Quota exceeded and a reason string.
+    pub fn of_publish(packet_id: PacketId, reason: ReasonCode) -> Self {
+        if reason != ReasonCode::PACKET_TOO_LARGE {
+            return Self::new(packet_id, reason);
+        }
+
+        let mut properties = PropertyWriter::new();
+        if let Ok(text) = Utf8Str::copy_from(TOO_LARGE) {
+            properties.text(PropertyId::ReasonString, &text);
+        }
+        Self {
+            packet_id,
+            reason: ReasonCode::QUOTA_EXCEEDED,
+            properties: properties.finish(),
+        }
+    }
+
+    /// The reason from which [`Ack::of_publish`] has made this answer.
+    pub fn cause(&self) -> ReasonCode {
+        let text = self.properties.text(PropertyId::ReasonString);
+        let is_too_large = text.is_some_and(|text| text.as_str() == TOO_LARGE);
+        if self.reason == ReasonCode::QUOTA_EXCEEDED && is_too_large {
+            ReasonCode::PACKET_TOO_LARGE
+        } else {
+            self.reason
+        }
+    }
+
     /// An acknowledgement without properties.
     pub fn new(packet_id: PacketId, reason: ReasonCode) -> Self {
         Self {

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Effect, InboundPublish, Options, PUBLISH_REJECTED, Receipt, V3Rejection, ack};
+use super::{Effect, InboundPublish, Options, Outgoing, PUBLISH_REJECTED, Receipt, ack};
 use crate::codec::{
-    AckKind, DecodeError, PacketId, PropertyId, Publish, QoS, ReasonCode, TopicName, Version,
+    Ack, AckKind, DecodeError, PacketId, PropertyId, Publish, QoS, ReasonCode, TopicName, Version,
 };
 
 /// The maximum number of publishes that may wait for the broker, if the client's version has no
@@ -168,7 +168,7 @@ impl Inbound {
             let invalid = to_inbound_publish(topic, publish, Some(receipt));
             effects.push(Effect::InvalidPayload(invalid));
             let rejection = Err(ReasonCode::PAYLOAD_FORMAT_INVALID);
-            return self.published(options, receipt, rejection, effects);
+            return self.published(receipt, rejection, effects);
         }
 
         effects.push(Effect::Publish(to_inbound_publish(
@@ -268,7 +268,7 @@ impl Inbound {
                     id,
                     outcome: Some(Ok(())),
                 });
-                self.answer_in_order(V3Rejection::Close, effects)
+                self.answer_in_order(effects)
             }
             ExchangePhase::Releasing => Err(DecodeError::protocol(
                 "PUBLISH reuses a packet identifier between PUBREL and PUBCOMP",
@@ -322,7 +322,6 @@ impl Inbound {
 
     pub(super) fn published<D>(
         &mut self,
-        options: &Options,
         receipt: Receipt,
         outcome: Result<(), ReasonCode>,
         effects: &mut Vec<Effect<D>>,
@@ -337,40 +336,30 @@ impl Inbound {
         {
             waiting.outcome = Some(outcome);
         }
-        self.answer_in_order(options.v3_refusal, effects)
+        self.answer_in_order(effects)
     }
 
     /// Sends the acknowledgements at the front of the queue whose results are known.
-    fn answer_in_order<D>(
-        &mut self,
-        v3_refusal: V3Rejection,
-        effects: &mut Vec<Effect<D>>,
-    ) -> Result<(), DecodeError> {
+    fn answer_in_order<D>(&mut self, effects: &mut Vec<Effect<D>>) -> Result<(), DecodeError> {
         while let Some(&PendingAck {
             kind,
             id,
-            outcome: Some(mut outcome),
+            outcome: Some(outcome),
         }) = self.waiting.front()
         {
             self.waiting.pop_front();
             self.first_receipt += 1;
 
-            if let Err(reason) = outcome
-                && !self.version.is_v5()
-            {
-                match v3_refusal {
-                    V3Rejection::Close => {
-                        return Err(DecodeError::new(reason, PUBLISH_REJECTED));
-                    }
-                    V3Rejection::AckAndDrop => outcome = Ok(()),
-                }
+            let answer = Ack::of_publish(id, outcome.err().unwrap_or(ReasonCode::SUCCESS));
+            // MQTT 3 has no negative acknowledgement.
+            if outcome.is_err() && !self.version.is_v5() {
+                return Err(DecodeError::new(answer.reason, PUBLISH_REJECTED));
             }
 
-            let reason = outcome.err().unwrap_or(ReasonCode::SUCCESS);
             match kind {
                 PendingAckKind::AtLeastOnce => {
                     self.quota_used = self.quota_used.saturating_sub(1);
-                    effects.push(ack(AckKind::PubAck, id, reason));
+                    effects.push(Effect::Send(Outgoing::Ack(AckKind::PubAck, answer)));
                 }
                 PendingAckKind::ExactlyOnce => {
                     self.waiting_qos2 -= 1;
@@ -381,7 +370,7 @@ impl Inbound {
                             repeat_waits: false,
                         };
                     }
-                    effects.push(ack(AckKind::PubRec, id, reason));
+                    effects.push(Effect::Send(Outgoing::Ack(AckKind::PubRec, answer)));
                 }
                 PendingAckKind::Again => self.answer_again(id, effects),
             }

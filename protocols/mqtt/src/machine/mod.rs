@@ -73,19 +73,6 @@ pub struct Options {
     pub session_expiry_secs: u32,
     /// Whether payloads are checked against their Payload Format Indicator.
     pub payload_format_checked: bool,
-    /// The reaction to a rejected PUBLISH from an MQTT 3 client.
-    pub v3_refusal: V3Rejection,
-}
-
-/// The reaction to a rejected PUBLISH in MQTT 3.1 and 3.1.1, which have no negative
-/// acknowledgement.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum V3Rejection {
-    /// Close the connection.
-    #[default]
-    Close,
-    /// Acknowledge the message although it was not stored.
-    AckAndDrop,
 }
 
 /// The machine of one connection. `D` is the shell's type for a message to deliver, which the
@@ -198,9 +185,7 @@ impl<D> Machine<D> {
         if self.closed {
             return;
         }
-        let result = self
-            .inbound
-            .published(&self.options, receipt, outcome, effects);
+        let result = self.inbound.published(receipt, outcome, effects);
         self.close_on(result, effects);
     }
 

@@ -33,7 +33,6 @@ use std::{
 use mainstem_broker::{
     Delivery, OutboundPhase, QOS2_UNANSWERED_MAX, Session, SessionEvent, security::Rate,
 };
-use mainstem_config::V3Rejection as ConfiguredRejection;
 use mainstem_env::{MemoryKind, MemoryLease, Seldom, Stream, TcpControl};
 use tokio_util::sync::CancellationToken;
 
@@ -58,9 +57,7 @@ use super::{
 };
 use crate::{
     codec::{DecodeError, PacketId, Peer, ReasonCode, packet::PacketType},
-    machine::{
-        Effect, Machine, Options, Outbound as Deliverable, Resume, ResumePhase, V3Rejection,
-    },
+    machine::{Effect, Machine, Options, Outbound as Deliverable, Resume, ResumePhase},
 };
 
 /// The interval at which a connection checks for a lost controller, once its client has waited a
@@ -137,10 +134,6 @@ impl<'s> Shell<'s> {
             window: start.window,
             session_expiry_secs: start.session_expiry_s,
             payload_format_checked: true,
-            v3_refusal: match mqtt.v3_refusal {
-                ConfiguredRejection::Disconnect => V3Rejection::Close,
-                ConfiguredRejection::AckAndDrop => V3Rejection::AckAndDrop,
-            },
         };
 
         let mut effects = Vec::new();

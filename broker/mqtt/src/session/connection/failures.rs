@@ -25,17 +25,38 @@ fn cause_of(rejection: Rejection) -> &'static str {
 }
 
 impl Session {
+    /// Whether a rejected publish is acknowledged as if it were stored, as `mqtt.v3.refusal` may
+    /// ask for MQTT 3.
+    #[cold]
+    pub fn hides_rejection(&self, rejection: Rejection, topic: &str) -> bool {
+        if self.is_v5 {
+            return false;
+        }
+
+        match self.connections.core.config.mqtt.v3_refusal {
+            V3Rejection::Disconnect => false,
+            V3Rejection::AckAndDrop => true,
+            V3Rejection::DropDenied => {
+                rejection == Rejection::NotAuthorized && !self.is_closed_topic(rejection, topic)
+            }
+        }
+    }
+
+    /// Whether a publish was rejected because of the `mqtt.access` of its Kafka topic.
+    fn is_closed_topic(&self, rejection: Rejection, topic: &str) -> bool {
+        rejection == Rejection::NotAuthorized
+            && self.connections.router.is_rejected_by_access(topic)
+    }
+
     /// Reports a rejected publish to operators.
     #[cold]
     pub fn note_rejected_publish(&self, rejection: Rejection, topic: &str, qos: QoS) {
-        let refusal = self.connections.core.config.mqtt.v3_refusal;
-        if !self.is_v5 && qos > QoS::AtMostOnce && refusal == V3Rejection::Disconnect {
+        if !self.is_v5 && qos > QoS::AtMostOnce && !self.hides_rejection(rejection, topic) {
             // The rejection closes the connection, so no later publish succeeds.
             self.counters.failures.exhaust();
         }
-        let is_closed = rejection == Rejection::NotAuthorized
-            && self.connections.router.is_rejected_by_access(topic);
-        let cause = if is_closed {
+
+        let cause = if self.is_closed_topic(rejection, topic) {
             "it was denied: the config mqtt.access of its Kafka topic does not allow writing"
         } else {
             cause_of(rejection)

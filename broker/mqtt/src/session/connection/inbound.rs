@@ -302,7 +302,7 @@ impl Session {
     ) -> Result<Option<Candidate>, PublishError> {
         // A rejection that the client does not notice would lose the whole message.
         let v3_refusal = self.connections.core.config.mqtt.v3_refusal;
-        let notices_rejection = self.is_v5 || v3_refusal == V3Rejection::Disconnect;
+        let notices_rejection = self.is_v5 || v3_refusal != V3Rejection::AckAndDrop;
         // A QoS 2 resend may be stored already, so it must not be rejected.
         let may_be_rejected = notices_rejection
             && publish.qos > QoS::AtMostOnce

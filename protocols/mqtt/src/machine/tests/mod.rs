@@ -27,7 +27,6 @@ fn options(version: Version) -> Options {
         window: 2,
         session_expiry_secs: 60,
         payload_format_checked: false,
-        v3_refusal: V3Rejection::Close,
     }
 }
 

@@ -181,26 +181,12 @@ fn publish_of_an_earlier_connection_goes_up_before_it_is_acknowledged() {
 }
 
 #[test]
-fn refusals_of_older_clients_close_or_are_swallowed() {
+fn rejection_closes_the_connection_of_an_older_client() {
     for qos in [QoS::AtLeastOnce, QoS::ExactlyOnce] {
         let mut steps = Steps::new(options(Version::V311));
         let receipt = steps.receipt(qos, 1);
         let rejected = steps.published(receipt, Err(ReasonCode::NOT_AUTHORIZED));
         assert_eq!(closes(&rejected), Some(ReasonCode::NOT_AUTHORIZED.0));
-
-        let lenient = Options {
-            v3_refusal: V3Rejection::AckAndDrop,
-            ..options(Version::V311)
-        };
-        let mut steps = Steps::new(lenient);
-        let receipt = steps.receipt(qos, 1);
-        let kind = if qos == QoS::AtLeastOnce {
-            AckKind::PubAck
-        } else {
-            AckKind::PubRec
-        };
-        let rejected = steps.published(receipt, Err(ReasonCode::NOT_AUTHORIZED));
-        assert_eq!(rejected, [sends(kind, 1, OK)]);
     }
 }
 

@@ -82,8 +82,8 @@ impl Shell<'_> {
             (receipt, PublishError::Rejected(rejection)) => {
                 self.rejected(rejection, &publish);
                 if let Some(receipt) = receipt {
-                    let rejected = Err(rejection_code(rejection));
-                    self.machine.published(receipt, rejected, &mut self.effects);
+                    let outcome = self.outcome_of(rejection, &publish);
+                    self.machine.published(receipt, outcome, &mut self.effects);
                     self.carry_out();
                 }
             }
@@ -100,7 +100,7 @@ impl Shell<'_> {
             }
             Err(PublishError::Rejected(rejection)) => {
                 self.rejected(rejection, &ticket.publish);
-                Err(rejection_code(rejection))
+                self.outcome_of(rejection, &ticket.publish)
             }
             Err(error) => return self.failed(&error),
         };
@@ -125,6 +125,20 @@ impl Shell<'_> {
             PublishError::Transient(_) | PublishError::Rejected(_) => End::Unavailable,
         };
         self.end_because(end, error);
+    }
+
+    /// Returns the result that the client is told for a rejected publish.
+    pub(super) fn outcome_of(
+        &self,
+        rejection: Rejection,
+        publish: &InboundPublish,
+    ) -> Result<(), ReasonCode> {
+        let topic = publish.topic.as_str();
+        if self.session.hides_rejection(rejection, topic) {
+            Ok(())
+        } else {
+            Err(ReasonCode(rejection as u8))
+        }
     }
 
     pub(super) fn rejected(&self, rejection: Rejection, publish: &InboundPublish) {
@@ -169,14 +183,5 @@ impl Shell<'_> {
                 "rejected mqtt subscription"
             );
         }
-    }
-}
-
-/// Maps a rejection to its reason code. PUBACK and PUBREC have no 0x95 (tables 3-4 and 3-5), so an
-/// oversized message gets Quota exceeded.
-fn rejection_code(rejection: Rejection) -> ReasonCode {
-    match rejection {
-        Rejection::TooLarge => ReasonCode::QUOTA_EXCEEDED,
-        other => ReasonCode(other as u8),
     }
 }

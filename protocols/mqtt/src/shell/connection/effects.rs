@@ -81,8 +81,8 @@ impl Shell<'_> {
         }
         self.rejected(Rejection::TopicNameInvalid, &publish);
         if let Some(receipt) = publish.receipt {
-            let rejected = Err(ReasonCode::TOPIC_NAME_INVALID);
-            self.machine.published(receipt, rejected, &mut self.effects);
+            let outcome = self.outcome_of(Rejection::TopicNameInvalid, &publish);
+            self.machine.published(receipt, outcome, &mut self.effects);
         }
     }
 
