@@ -254,6 +254,7 @@ impl Retained {
                 // are applied.
                 self.store.wait_for(written).await;
             }
+            self.release_outdated(source).await;
             has_worked = true;
         }
 

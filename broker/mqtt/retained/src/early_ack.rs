@@ -5,7 +5,8 @@
 //! derives the entry again from the synced record. Two rules keep the promises of the
 //! acknowledgement until the entry is stored:
 //!
-//! - A reader that must see every acknowledged message waits for the entries that it may need.
+//! - A reader that must see every acknowledged message waits for the entries that it may need. If
+//!   they cannot be stored, it gets no message of those topics, and never their previous values.
 //! - Nothing deletes a record that the scan has not passed, not even on a full disk.
 
 use std::{
@@ -252,26 +253,32 @@ impl Retained {
     }
 
     /// Waits until the acknowledged messages that `filters` may match have entries. After a timeout,
-    /// the entry's partition of `__mqtt_retained` counts as silent.
+    /// the entry's partition of `__mqtt_retained` counts as silent, and the previous value is withheld.
     pub(super) async fn store_acknowledged(&self, filters: &[&str]) {
         let mut ends = BTreeMap::new();
         for filter in filters {
             self.early_acks.each_near(filter, |topic, id, offset| {
-                let key = (self.store.index_of(topic), id);
-                let end = ends.entry(key).or_insert(Offset::ZERO);
+                let index = self.store.index_of(topic);
+                if self.store.is_silent(index) && self.awaits_record(topic, id, offset) {
+                    return;
+                }
+
+                let end = ends.entry((index, id)).or_insert(Offset::ZERO);
                 *end = offset.next().max(*end);
             });
         }
-        ends.retain(|(index, id), _| {
-            let is_derived_here = is_single_node(&self.core) || self.core.leads(*id);
-            is_derived_here && !self.store.is_silent(*index)
-        });
+        ends.retain(|(_, id), _| is_single_node(&self.core) || self.core.leads(*id));
 
         let waits = ends.into_iter().map(|((index, id), end)| async move {
-            if let Some(source) = self.known_source(id)
-                && !source.reach_scanned(&self.core, end).await
-            {
+            let Some(source) = self.known_source(id) else {
+                return;
+            };
+
+            if !self.store.is_silent(index) && !source.reach_scanned(&self.core, end).await {
                 self.store.note_silent(index);
+            }
+            if source.scanned() < end {
+                Box::pin(self.withhold_outdated(&source)).await;
             }
         });
         join_all(waits).await;

@@ -19,7 +19,7 @@
 //!   derive.rs    from such a partition to entries
 //!   deferred.rs  the entries of QoS 0 messages, which wait in memory for their replacements
 //!   early_ack.rs  a single node's acknowledgements, which do not wait for their entries
-//!   unstored.rs  the acknowledged messages whose entries cannot be stored, which fail a backup
+//!   unstored.rs  the acknowledged messages whose entries cannot be stored, and the values that they replace
 //!   certificates.rs  the entries of Sparkplug births
 //!   store.rs     `__mqtt_retained`; records.rs has its formats
 //!   apply.rs     from there to the index, and waiting for that
@@ -81,6 +81,7 @@ use self::{
     limits::RETAINED_LOADS_AT_ONCE,
     source::Source,
     store::RetainedStore,
+    unstored::Outdated,
 };
 pub use self::{
     admit::Candidate,
@@ -114,6 +115,7 @@ pub struct Retained {
     deferred_lease: Mutex<MemoryLease>,
     unmarked: Arc<UnmarkedRecords>,
     early_acks: EarlyAcks,
+    outdated: Outdated,
     unscanned: Arc<UnscannedRecords>,
     last_value_topics: Mutex<LastValueTopics>,
     deleted_topics: Mutex<DeletedTopics>,
@@ -222,6 +224,7 @@ impl Retained {
             deferred_lease: Mutex::new(caches.lease()),
             unmarked: Arc::new(UnmarkedRecords(retained.clone())),
             early_acks: EarlyAcks::default(),
+            outdated: Outdated::default(),
             unscanned: Arc::new(UnscannedRecords(retained.clone())),
             last_value_topics: Mutex::default(),
             deleted_topics: Mutex::default(),

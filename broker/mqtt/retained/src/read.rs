@@ -93,7 +93,8 @@ impl Retained {
         limit: usize,
     ) -> Result<Page, PublishError> {
         let Selection { found, next } = self.select(filter, after, limit, |_, _| true);
-        let entries = self.load(found).await?.entries;
+        let mut entries = self.load(found).await?.entries;
+        self.remove_outdated(&mut entries);
         Ok(Page { entries, next })
     }
 

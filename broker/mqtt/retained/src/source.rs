@@ -603,6 +603,13 @@ impl Retained {
         };
         // After a timeout the tasks continue, and report their own failures.
         let _ = self.core.env.timeout(APPLY_WAIT, all).await;
+
+        for source in self.all_sources() {
+            let led = self.core.led(source.id);
+            if led.is_ok_and(|partition| !source.is_derived(&self.core, &partition)) {
+                self.withhold_outdated(&source).await;
+            }
+        }
     }
 }
 

@@ -1,9 +1,10 @@
 //! Finds acknowledged retained messages whose entries cannot be stored, for example on a full disk.
 //!
-//! A backup copies the entries and no marks, so a restored cluster would never derive such an entry.
-//! After a restart, only the log knows these messages, so the search reads the unscanned records.
+//! The index still has the previous values of these topics, which readers must not get. And a backup
+//! copies the entries and no marks, so a restored cluster would never derive such an entry. After a
+//! restart, only the log knows these messages, so the search reads the unscanned records.
 
-use std::ops::ControlFlow;
+use std::{collections::BTreeMap, ops::ControlFlow};
 
 use futures_util::future::join_all;
 use mainstem_broker_core::Isolation;
@@ -15,8 +16,13 @@ use mainstem_broker_mqtt_base::{
 };
 use mainstem_log::{Chunk, Partition, Read};
 use mainstem_record::{Offset, PartitionId};
+use parking_lot::RwLock;
 
-use super::{Place, Retained, source::Source};
+use super::{Place, Retained, RetainedEntry, source::Source};
+
+/// The topics whose entries are older than an acknowledged record, each with that record's place.
+#[derive(Default)]
+pub(super) struct Outdated(RwLock<BTreeMap<String, Place>>);
 
 impl Retained {
     /// Waits for a limited time until every acknowledged retained message and deletion has an entry.
@@ -51,18 +57,61 @@ impl Retained {
             return true;
         }
 
+        self.find_outdated(source, &partition).await == Some(0)
+    }
+
+    /// Keeps readers from the entries that the unscanned records of `source` replace. Call this
+    /// when the scan has stalled.
+    pub(super) async fn withhold_outdated(&self, source: &Source) {
+        if self.may_have_early_acks(source)
+            && let Ok(partition) = self.core.partition(source.id)
+        {
+            self.find_outdated(source, &partition).await;
+        }
+    }
+
+    /// Whether the entry of `topic` is withheld until the record at `offset` has replaced it.
+    pub(super) fn awaits_record(&self, topic: &str, id: PartitionId, offset: Offset) -> bool {
+        let outdated = self.outdated.0.read();
+        let awaited = outdated.get(topic);
+        awaited.is_some_and(|place| place.partition == id && place.offset >= offset)
+    }
+
+    /// Removes the messages that an acknowledged record has replaced or cleared.
+    pub(super) fn remove_outdated(&self, entries: &mut Vec<RetainedEntry>) {
+        let outdated = self.outdated.0.read();
+        entries.retain(|entry| {
+            let awaited = outdated.get(&*entry.topic);
+            awaited.is_none_or(|place| !place.is_after(&entry.place()))
+        });
+    }
+
+    /// Forgets the outdated topics whose records the scan of `source` has passed.
+    pub(super) async fn release_outdated(&self, source: &Source) {
+        let is_passed =
+            |place: &Place| place.partition == source.id && place.offset < source.scanned();
+        let has_passed_any = self.outdated.0.read().values().any(is_passed);
+        if has_passed_any && self.store.wait_for(self.store.known_ends()).await {
+            self.outdated.0.write().retain(|_, place| !is_passed(place));
+        }
+    }
+
+    /// Notes the unscanned records of `source` that lack entries, and returns their number. Returns
+    /// `None` if the log cannot be read.
+    async fn find_outdated(&self, source: &Source, partition: &Partition) -> Option<usize> {
+        let end = partition.ends().committed_end;
         let mut from = source.scanned();
+        let mut count = 0;
         while from < end {
-            let Some(chunk) = self.read_unscanned(&partition, from, end).await else {
-                return false;
-            };
-            if self.lacks_any_entry(source.id, &chunk, from) {
-                return false;
-            }
+            let chunk = self.read_unscanned(partition, from, end).await?;
+            let found = self.lacking_entries(source.id, &chunk, from);
+            count += found.len();
+            self.outdated.0.write().extend(found);
+
             from = chunk.next;
             tokio::task::yield_now().await;
         }
-        true
+        Some(count)
     }
 
     async fn read_unscanned(
@@ -84,11 +133,18 @@ impl Retained {
         advanced(found, from).map(|(chunk, _)| chunk)
     }
 
-    /// Whether `chunk` has a retained record of QoS 1 or 2 that is later than its topic's entry.
-    fn lacks_any_entry(&self, id: PartitionId, chunk: &Chunk, from: Offset) -> bool {
+    /// Returns the topics and places of the retained records of QoS 1 or 2 in `chunk` that are
+    /// later than the entries of their topics.
+    fn lacking_entries(
+        &self,
+        id: PartitionId,
+        chunk: &Chunk,
+        from: Offset,
+    ) -> Vec<(String, Place)> {
+        let mut found = Vec::new();
         let image = self.core.image();
         let Some(topic) = image.topic_by_id(id.topic) else {
-            return false;
+            return found;
         };
         let how = Scan {
             partition: id,
@@ -98,19 +154,22 @@ impl Retained {
             image: &image,
         };
 
-        let mut is_lacking = false;
         inspect(&how, chunk, from, &mut String::new(), |scanned| {
-            is_lacking = self.lacks_entry(id, scanned);
-            if is_lacking {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
+            let place = Place {
+                partition: id,
+                offset: scanned.offset,
+                timestamp: scanned.timestamp,
+                is_certificate: false,
+            };
+            if self.lacks_entry(place, scanned) {
+                found.push((scanned.topic.to_owned(), place));
             }
+            ControlFlow::Continue(())
         });
-        is_lacking
+        found
     }
 
-    fn lacks_entry(&self, partition: PartitionId, scanned: &Scanned<'_>) -> bool {
+    fn lacks_entry(&self, place: Place, scanned: &Scanned<'_>) -> bool {
         if !scanned.view.retain() || scanned.view.qos() == QoS::AtMostOnce {
             return false;
         }
@@ -123,12 +182,6 @@ impl Retained {
             return false;
         }
 
-        let place = Place {
-            partition,
-            offset: scanned.offset,
-            timestamp: scanned.timestamp,
-            is_certificate: false,
-        };
         let known = self.index.read().latest(scanned.topic);
         known.is_none_or(|known| place.is_after(&known))
     }

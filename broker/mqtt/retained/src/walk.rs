@@ -125,7 +125,10 @@ impl Retained {
             }),
             WalkPhase::Cleared(cut) => return Ok(self.cleared(filter, cut, limit)),
             WalkPhase::Log { ends, index, from } => {
-                let (entries, phase) = self.scan(filter, after, ends, *index, *from, limit).await?;
+                let scanning = self.scan(filter, after, ends, *index, *from, limit);
+                let (mut entries, phase) = scanning.await?;
+                self.remove_outdated(&mut entries);
+
                 let after = walk.after.clone();
                 let next = Some(Walk { after, phase });
                 return Ok(Stride { entries, next });
@@ -140,7 +143,8 @@ impl Retained {
                 phase => phase.clone(),
             },
         });
-        let entries = loaded.entries;
+        let mut entries = loaded.entries;
+        self.remove_outdated(&mut entries);
         Ok(Stride { entries, next })
     }
 
@@ -153,7 +157,9 @@ impl Retained {
         limit: usize,
     ) -> Result<Stride, PublishError> {
         let page = self.page_of_any(filters, walk.after.as_deref(), limit);
-        let Page { entries, next } = page.await?;
+        let Page { mut entries, next } = page.await?;
+        self.remove_outdated(&mut entries);
+
         let next = next.map(|end| Walk::after(Some(end)));
         Ok(Stride { entries, next })
     }

@@ -114,6 +114,22 @@ impl Site {
         kafka.log_start(TOPIC).await.unwrap()
     }
 
+    /// The payloads that `viewer` gets until half a minute passes without a packet.
+    async fn payloads(&self, viewer: &mut Mqtt) -> Vec<String> {
+        let quiet = Duration::from_secs(30);
+        let mut payloads = Vec::new();
+        while let Some(packet) = viewer
+            .receive_within(&self.door.clients, quiet)
+            .await
+            .unwrap()
+        {
+            if let Packet::Publish { payload, .. } = packet {
+                payloads.push(payload);
+            }
+        }
+        payloads
+    }
+
     /// The retained message that a new subscriber of `topic` gets.
     async fn retained(&self, topic: &str) -> Option<String> {
         let (mut viewer, _) = Mqtt::connect(&self.door, "viewer", true).await.unwrap();
@@ -221,6 +237,33 @@ fn full_disk_deletes_old_segments_but_no_acknowledged_message_without_an_entry()
             site.sleep(30_000).await;
             assert!(site.log_start().await > offset);
             assert_eq!(site.retained(LAMP).await.as_deref(), Some("last"));
+        });
+    }
+}
+
+#[test]
+fn subscriber_on_a_full_disk_waits_for_the_acknowledged_message_and_gets_no_older_one() {
+    for is_cut_while_full in [false, true] {
+        mainstem_simulation::run(1, |world| async move {
+            let mut site = Site::start(world, &[]).await;
+            let mut device = site.device().await;
+            retain(&mut device, "state/other", "unchanged").await;
+            site.sleep(3000).await;
+
+            let entries = site.entries();
+            retain(&mut device, LAMP, "last").await;
+            site.fill_disk().await;
+            if is_cut_while_full {
+                site.cut_power().await;
+            }
+
+            let (mut viewer, _) = Mqtt::connect(&site.door, "viewer", true).await.unwrap();
+            viewer.subscribe(1, "state/#", 0).await.unwrap();
+            assert_eq!(site.payloads(&mut viewer).await, ["unchanged"]);
+            assert_eq!(site.entries(), entries, "the disk was not full in time");
+
+            site.nodes.set_available(ONE, DISK_BYTES);
+            assert_eq!(site.payloads(&mut viewer).await, ["last"]);
         });
     }
 }
