@@ -162,6 +162,12 @@ def test_the_limit_counts_and_ends_the_sessions_of_all_nodes(make_cluster, calen
     assert_oldest_dormant_sessions_make_room(cluster.running(), calendar)
 
 
+def commit_when_there_is_room(node, group):
+    """Retries as a consumer does. A deleted group leaves the list first, and counts until its deletion is stored."""
+    request = {"id": group, "topic": "events", "to": {"offset": 1}}
+    until(lambda: Api(node).post_status("/groups/reset", **request) == 200, f"{group} has committed", LIMIT_S)
+
+
 def assert_rejects_new_groups(node):
     with pytest.raises(AssertionError, match="503"):
         commit(node, "one-too-many")
@@ -181,9 +187,9 @@ def test_at_the_limit_the_oldest_dormant_groups_are_deleted_for_good(make_broker
     calendar.go_to_day(12)
     assert_rejects_new_groups(node)
     wait_equal(lambda: groups(node), {"returns", "a-older"})
-    commit(node, "new")
+    commit_when_there_is_room(node, "new")
     wait_equal(lambda: groups(node), {"returns", "new"})
-    commit(node, "newer")
+    commit_when_there_is_room(node, "newer")
     assert_rejects_new_groups(node)
     assert groups(node.restart()) == {"returns", "new", "newer"}
 

@@ -52,7 +52,9 @@ impl Keeper {
 
             let wanted = count - limit.sessions_max + limit.sessions_max.div_ceil(ROOM_PART);
             let wanted = wanted.min(ROUND_SESSIONS_MAX);
+
             let mut oldest = self.oldest_dormant(wanted, Among::Cluster).await;
+            // The same oldest session after a while means that its keeper does not end it.
             if oldest.first() != first.as_ref() {
                 first = oldest.first().cloned();
                 first_found_at = env.now();
