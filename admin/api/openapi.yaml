@@ -2805,12 +2805,14 @@ components:
       description: >-
         Without `password`, `no_password` and `keep_password`, a password is generated. `keep_password` changes only
         the roles. Absent `roles` stay as they are. Without `verbatim`, a new user is rejected if its name or a role has
-        blanks around it, or its name begins with `User:`, unless that name is in use.
+        blanks around it, or its name begins with `User:`, unless that name is in use. A new password ends the connections
+        that used the old one: at once, or after `keep_old_seconds`, during which both passwords log in.
       type: object
       additionalProperties: false
       required: [name]
       properties: {name: {type: string}, password: {type: [string, 'null']}, no_password: {type: boolean},
         keep_password: {type: boolean}, verbatim: {type: boolean},
+        keep_old_seconds: {type: [integer, 'null'], minimum: 1, maximum: 4294967295},
         roles: {type: [array, 'null'], items: {type: string}}}
     UserChanged:
       description: '`password` is present if it was generated.'

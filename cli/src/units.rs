@@ -2,7 +2,7 @@
 //!
 //! The units are those of the configuration. A number without a unit counts bytes or seconds.
 
-use std::time::Duration;
+use std::{num::NonZeroU32, time::Duration};
 
 use mainstem_config::{parse_bytes, parse_duration};
 
@@ -24,6 +24,11 @@ pub(crate) fn seconds<T: TryFrom<u64>>(text: &str) -> Result<T, &'static str> {
         return Err("expected a whole number of seconds");
     }
     T::try_from(duration.as_secs()).map_err(|_| "the duration is too long")
+}
+
+/// Like [`seconds`], for a duration that must not be zero.
+pub(crate) fn positive_seconds(text: &str) -> Result<NonZeroU32, &'static str> {
+    NonZeroU32::new(seconds(text)?).ok_or("expected at least 1s")
 }
 
 fn unsigned(text: &str) -> &str {

@@ -82,6 +82,9 @@ pub struct SetUser {
     /// Changes only the roles of an existing user.
     #[serde(default)]
     pub keep_password: bool,
+    /// The time for which the replaced password of an existing user still logs in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_old_seconds: Option<std::num::NonZeroU32>,
     /// If absent, a new user gets no roles, and an existing user's roles stay unchanged.
     pub roles: Option<Vec<String>>,
     /// Accepts a new user whose name or roles look like [`slips`](crate::slips).

@@ -7,9 +7,8 @@ use axum::http::{HeaderMap, header};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use mainstem_broker::{
     Caller,
-    security::{Admitted, Login, LoginError, Resource, Security},
+    security::{Admitted, Login, LoginError, Resource, Revision, Security},
 };
-use mainstem_record::Offset;
 
 use super::{
     comparison::UnknownNode, connection::AdminConnection, reply::Rejection, routes::Access,
@@ -33,7 +32,7 @@ pub(super) struct Grant {
     pub(super) admitted: Arc<Admitted>,
     pub(super) login: Login,
     /// The user's revision at the time that the credentials were checked.
-    pub(super) revision: Option<Offset>,
+    pub(super) revision: Option<Revision>,
     access: Access,
     /// The prefix of the user's mount point, if the Allows of its token hold only below it.
     pub(super) token_prefix: Option<String>,
@@ -87,7 +86,9 @@ pub(super) async fn authorize(
     let mut grant = Grant {
         security: security.clone(),
         admitted: Arc::new(admitted),
-        revision: security.users().revision(login.principal.name()),
+        revision: security
+            .users()
+            .revision(login.principal.name(), login.password_id),
         login,
         access,
         token_prefix: None,

@@ -5,9 +5,8 @@ use std::{collections::HashMap, sync::Arc};
 
 use mainstem_broker::{
     Principal,
-    security::{Admitted, Login, Operation, Resource, Security, generate_password},
+    security::{Admitted, Login, Operation, Resource, Revision, Security, generate_password},
 };
-use mainstem_record::Offset;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
@@ -32,8 +31,9 @@ pub(super) struct Tokens(Mutex<HashMap<String, LoginSession>>);
 struct LoginSession {
     /// The login, whose expiry is the end of the session.
     login: Login,
-    /// The user's revision at the login. A new password or changed roles end the session.
-    revision: Option<Offset>,
+    /// The user's revision at the login. The session ends with the password that it has used, and
+    /// when the roles change.
+    revision: Option<Revision>,
     /// The admission, which remembers a ban even after the ban is lifted.
     admitted: Option<Arc<Admitted>>,
     began_ms: i64,
@@ -71,7 +71,7 @@ pub(super) async fn log_in(mut call: Call) -> Reply {
 
     let token = generate_password(&*call.env().random);
     let entry = LoginSession {
-        revision: grant.revision,
+        revision: grant.revision.clone(),
         login,
         admitted: Some(grant.admitted.clone()),
         began_ms,
@@ -101,7 +101,8 @@ impl Tokens {
     pub(super) fn find(&self, token: &str, security: &Security, now_ms: i64) -> Option<Login> {
         let sessions = self.0.lock();
         let entry = sessions.get(token).filter(|entry| entry.is_live(now_ms))?;
-        let revision = security.users().revision(entry.login.principal.name());
+        let name = entry.login.principal.name();
+        let revision = security.users().revision(name, entry.login.password_id);
         let revocation = entry
             .admitted
             .as_ref()

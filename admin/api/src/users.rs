@@ -110,8 +110,9 @@ fn starting_with(
 pub(super) async fn add(mut call: Call) -> Reply {
     let security = call.security()?;
     let body: SetUser = call.json(BODY_BYTES_MAX).await?;
-    if body.keep_password {
-        let reason = "a new user has no password to keep; keep_password is for /users/passwd";
+    if body.keep_password || body.keep_old_seconds.is_some() {
+        let reason = "a new user has no password to keep; keep_password and keep_old_seconds are \
+                      for /users/passwd";
         return Err(Rejection::Invalid(reason.to_owned()));
     }
     let password = new_password(body.password, body.no_password)?;
@@ -138,15 +139,30 @@ pub(super) async fn add(mut call: Call) -> Reply {
 pub(super) async fn passwd(mut call: Call) -> Reply {
     let security = call.security()?;
     let body: SetUser = call.json(BODY_BYTES_MAX).await?;
+    if body.keep_password && body.keep_old_seconds.is_some() {
+        let reason = "keep_password and keep_old_seconds exclude each other";
+        return Err(Rejection::Invalid(reason.to_owned()));
+    }
     if body.keep_password {
         return set_roles(&security, &call.caller, body).await;
     }
+
     let password = new_password(body.password, body.no_password)?;
     let name = body.name;
     let users = security.users();
-    let changed = users.set_password(&call.caller, &name, password, body.roles.clone());
+    let leaves_connections = !body.no_password && !users.tracks_passwords();
+    let (caller, roles) = (&call.caller, body.roles.clone());
+    let changed = match body.keep_old_seconds {
+        Some(seconds) => users.set_password_keeping_old(caller, &name, password, roles, seconds),
+        None => users.set_password(caller, &name, password, roles),
+    };
     let password = changed.await?;
-    let warnings = warnings::of_names(&security, [], body.roles.iter().flatten());
+
+    let mut warnings = warnings::of_names(&security, [], body.roles.iter().flatten());
+    if leaves_connections {
+        let text = "below feature level 8, the connections with the old password stay open";
+        warnings.push(text.to_owned());
+    }
     let user = UserChanged { name, password };
     Ok(as_json(&UserSet { user, warnings }))
 }

@@ -1,9 +1,9 @@
-//! Admits logins, and revokes live connections after a ban, the removal of a user or the
-//! revocation of a certificate.
+//! Admits logins, and revokes live connections after a ban, the removal of a user, the change of a
+//! password or the revocation of a certificate.
 //!
 //! Credentials are checked only at the login, but a connection can last for months. So every
 //! admitted connection is registered here, and a task checks all of them again whenever the users,
-//! the bans or the revoked certificates change.
+//! the bans or the revoked certificates change, and when the time of a kept password ends.
 
 use std::{
     collections::BTreeMap,
@@ -12,20 +12,27 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll, Waker},
+    time::Duration,
 };
 
 use mainstem_broker_core::{Caller, Core};
 use mainstem_broker_mapping::UserId;
 use mainstem_metadata::security::SecurityState;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::{
-    Audit, BanTarget, Bans, CertifiedName, Login, LoginError, Users, is_certificate_revoked,
+    Audit, BanTarget, Bans, CertifiedName, Login, LoginError, PasswordId, Users,
+    is_certificate_revoked,
 };
 
 /// The ratio of the pause after a pass over all connections to the pass itself. This keeps a stream
 /// of changes to a bounded share of one core.
 const REST_FACTOR: u32 = 3;
+
+/// The interval at which the end of a kept password is compared with the wall clock, which may be
+/// set at any time.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The reason that a live connection must close.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +44,8 @@ pub enum Revocation {
     Banned,
     /// The connection's client certificate was revoked.
     Certificate,
+    /// The password of the login was replaced, and is not kept any longer.
+    PasswordChanged,
 }
 
 /// The connections that are logged in at this node. Cheap to clone.
@@ -57,6 +66,9 @@ struct AdmissionShared {
     audit: Audit,
     numbers: AtomicU64,
     connections: Mutex<BTreeMap<u64, Arc<LiveLogin>>>,
+    /// The earliest wall time at which a connection's kept password ends. `None` if no connection
+    /// uses a kept password.
+    next_expiry_ms: watch::Sender<Option<i64>>,
 }
 
 struct LiveLogin {
@@ -64,6 +76,8 @@ struct LiveLogin {
     /// The stored user's id. Set later if a token or certificate user becomes stored while
     /// connected.
     user_id: OnceLock<UserId>,
+    /// The password of the latest login or re-authentication, if that is a stored user's.
+    password_id: Mutex<Option<PasswordId>>,
     /// Whether the login service admitted the user. Such a login holds only while no stored user
     /// has the name.
     is_of_service: bool,
@@ -91,6 +105,7 @@ impl Admission {
             audit: audit.clone(),
             numbers: AtomicU64::new(0),
             connections: Mutex::default(),
+            next_expiry_ms: watch::Sender::new(None),
         });
         let revoking = shared.clone().revoke_on_changes();
         let revoking = core.stop.clone().run_until_cancelled_owned(revoking);
@@ -118,7 +133,7 @@ impl Admission {
     /// failure is not delayed.
     ///
     /// # Errors
-    /// The caller is banned, or the user was removed after the credentials were checked.
+    /// The caller is banned, or the user or the password is gone since the credentials were checked.
     pub fn admit(&self, caller: &Caller, login: &Login) -> Result<Admitted, LoginError> {
         self.admit_with(caller, login, &[])
     }
@@ -140,6 +155,7 @@ impl Admission {
             live: Arc::new(LiveLogin {
                 caller: Mutex::new(caller.clone()),
                 user_id: login.user_id.map(OnceLock::from).unwrap_or_default(),
+                password_id: Mutex::new(login.password_id),
                 is_of_service: login.is_of_service,
                 certificate_names: certificate_names.into(),
                 revocation: OnceLock::new(),
@@ -160,6 +176,7 @@ impl Admission {
             Some(Revocation::Banned) => ("banned", LoginError::Banned),
             Some(Revocation::Certificate) => ("certificate_revoked", LoginError::Revoked),
             Some(Revocation::Removed) => ("user_removed", LoginError::BadCredentials),
+            Some(Revocation::PasswordChanged) => ("credential_changed", LoginError::BadCredentials),
         };
 
         self.0.audit.login_failed(caller, "connect", reason);
@@ -174,6 +191,7 @@ impl AdmissionShared {
         let core = &self.core;
         let mut users = self.users.changes();
         let mut metadata = core.metadata.changes();
+        let mut expiries = self.next_expiry_ms.subscribe();
         let mut seen = None;
         loop {
             let state = core.image().security.clone();
@@ -182,8 +200,12 @@ impl AdmissionShared {
             let is_seen = before.is_some_and(|(seen_version, seen_state)| {
                 seen_version == version && bars_no_more(&seen_state, &state)
             });
+            let expiry_ms = *expiries.borrow();
+            let has_expired = expiry_ms.is_some_and(|at_ms| at_ms <= core.env.wall_ms());
 
-            if !is_seen {
+            if !is_seen || has_expired {
+                // The pass finds the next expiry.
+                self.next_expiry_ms.send_replace(None);
                 let began = core.env.now();
                 let all: Vec<_> = self.connections.lock().values().cloned().collect();
                 for live in all {
@@ -192,10 +214,13 @@ impl AdmissionShared {
                 core.env.sleep((core.env.now() - began) * REST_FACTOR).await;
             }
 
+            let expiry_ms = *expiries.borrow_and_update();
             let changed = tokio::select! {
                 biased;
                 changed = users.changed() => changed,
                 changed = metadata.changed() => changed,
+                changed = expiries.changed() => changed,
+                () = self.sleep_towards(expiry_ms) => Ok(()),
             };
             if changed.is_err() {
                 return;
@@ -203,8 +228,46 @@ impl AdmissionShared {
         }
     }
 
-    /// Revokes the connection if the user is removed, a ban applies or the certificate is revoked,
-    /// and returns the reason.
+    /// Sleeps until the wall time `at_ms`, or until the clock should be read again. Without a time,
+    /// sleeps for ever.
+    async fn sleep_towards(&self, at_ms: Option<i64>) {
+        let Some(at_ms) = at_ms else {
+            return std::future::pending().await;
+        };
+        let env = &self.core.env;
+        let left_ms = at_ms.saturating_sub(env.wall_ms()).max(0);
+        let left = Duration::from_millis(left_ms.unsigned_abs());
+        env.sleep(left.min(EXPIRY_CHECK_INTERVAL)).await;
+    }
+
+    /// Whether the user `name` no longer has the connection's password. For a kept password, this
+    /// also schedules a pass for its end.
+    fn has_lost_password(&self, live: &LiveLogin, name: &str) -> bool {
+        let Some(used) = *live.password_id.lock() else {
+            return false;
+        };
+        // A user that is gone is revoked as removed.
+        let Some(ids) = self.users.password_ids(name) else {
+            return false;
+        };
+
+        match ids.kept {
+            Some((kept, until_ms)) if kept == used && self.core.env.wall_ms() < until_ms => {
+                self.next_expiry_ms.send_if_modified(|next_ms| {
+                    let is_earlier = next_ms.is_none_or(|next_ms| until_ms < next_ms);
+                    if is_earlier {
+                        *next_ms = Some(until_ms);
+                    }
+                    is_earlier
+                });
+                false
+            }
+            _ => ids.current != used,
+        }
+    }
+
+    /// Revokes the connection if the user is removed, a ban applies, the certificate is revoked or
+    /// the password has changed, and returns the reason.
     fn check(&self, live: &LiveLogin) -> Option<Revocation> {
         let revocation = {
             let caller = live.caller.lock();
@@ -225,6 +288,8 @@ impl AdmissionShared {
                 Revocation::Banned
             } else if is_certificate_revoked(&self.core.image().security, &live.certificate_names) {
                 Revocation::Certificate
+            } else if self.has_lost_password(live, name) {
+                Revocation::PasswordChanged
             } else {
                 return None;
             }
@@ -268,6 +333,13 @@ impl Admitted {
     /// next pass.
     pub fn check(&self) -> Option<Revocation> {
         self.revocation().or_else(|| self.shared.check(&self.live))
+    }
+
+    /// Binds the connection to the password of a re-authentication, so that it outlasts the password
+    /// of its first login.
+    pub fn set_password_id(&self, password_id: Option<PasswordId>) {
+        *self.live.password_id.lock() = password_id;
+        self.shared.check(&self.live);
     }
 
     /// Sets the connection's client id, which a Kafka client may change. A banned id revokes the

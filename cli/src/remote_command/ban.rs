@@ -19,7 +19,7 @@ pub(crate) enum BanAction {
         #[command(flatten)]
         target: TargetArguments,
         /// End the ban after this time, such as 1h. A number counts seconds [default: never].
-        #[arg(long = "for", value_name = "DURATION", value_parser = parse_length)]
+        #[arg(long = "for", value_name = "DURATION", value_parser = units::positive_seconds)]
         seconds: Option<NonZeroU32>,
     },
     /// End a ban. Fails if there is none.
@@ -34,10 +34,6 @@ pub(crate) struct TargetArguments {
     kind: BanKind,
     /// The name (without `User:`), client id or address.
     value: String,
-}
-
-fn parse_length(text: &str) -> Result<NonZeroU32, &'static str> {
-    NonZeroU32::new(units::seconds(text)?).ok_or("expected at least 1s")
 }
 
 fn line(ban: &Ban) -> String {

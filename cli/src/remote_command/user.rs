@@ -1,6 +1,7 @@
 //! `mainstem user` adds, changes, removes, lists and imports users.
 
 use std::{
+    num::NonZeroU32,
     path::{Path, PathBuf},
     process::ExitCode,
     time::Duration,
@@ -28,6 +29,7 @@ use super::{
     user_sheet::SheetArguments,
     user_test::TestArguments,
 };
+use crate::units;
 
 /// The timeout of each look-up before a removal, such as the count of retained messages.
 const COUNT_WAIT: Duration = Duration::from_secs(5);
@@ -43,11 +45,13 @@ pub(crate) enum UserAction {
     /// standard output. It cannot be shown again. A password serves MQTT, SASL PLAIN, SCRAM-SHA-256,
     /// SCRAM-SHA-512 and admin HTTP; generated ones are the cheapest to check.
     Add(UserArguments),
-    /// Give a user a new password, new roles or both. Its connections stay open.
+    /// Give a user a new password, new roles or both.
     ///
     /// Without --password-stdin, --no-password or --keep-password, a password is generated and
     /// printed alone on standard output. The user keeps its roles unless --role or --no-roles is
     /// given.
+    ///
+    /// A new password closes the connections that used the old one. Their MQTT sessions stay.
     Passwd {
         #[command(flatten)]
         user: UserArguments,
@@ -57,6 +61,15 @@ pub(crate) enum UserAction {
         /// Change only the roles, to those of --role or --no-roles.
         #[arg(long, conflicts_with_all = ["password_stdin", "no_password"])]
         keep_password: bool,
+        /// Let the old password log in beside the new one for this time, such as 7d, and close its
+        /// connections only then. A number counts seconds.
+        #[arg(
+            long,
+            value_name = "DURATION",
+            value_parser = units::positive_seconds,
+            conflicts_with_all = ["keep_password", "no_password"]
+        )]
+        keep_old: Option<NonZeroU32>,
     },
     /// Remove a user, close its connections and end its MQTT sessions. Its ACLs stay.
     ///
@@ -393,6 +406,7 @@ impl Action for UserAction {
                 user,
                 no_roles,
                 keep_password,
+                keep_old,
             } => {
                 let sets_roles = *no_roles || !user.roles.is_empty();
                 if *keep_password && !sets_roles {
@@ -401,6 +415,7 @@ impl Action for UserAction {
                 }
                 let body = SetUser {
                     keep_password: *keep_password,
+                    keep_old_seconds: *keep_old,
                     ..user.body(sets_roles)?
                 };
                 user.send(options, body, "/users/passwd", "changed")
@@ -449,6 +464,7 @@ impl UserArguments {
             password: None,
             no_password: self.no_password,
             keep_password: false,
+            keep_old_seconds: None,
             roles: sets_roles.then(|| self.roles.clone()),
         })
     }

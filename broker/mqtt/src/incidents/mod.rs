@@ -130,6 +130,7 @@ pub(crate) fn is_loss(reason: &str) -> bool {
             | TAKEN_OVER
             | "kicked"
             | "user_removed"
+            | "password_changed"
             | "banned"
             | "certificate_revoked"
     )

@@ -58,7 +58,7 @@ pub(super) struct Ledger {
 }
 
 /// Pairs of a disconnect reason and EMQX's word for the reason.
-const EMQX_REASONS: [(&str, &str); 13] = [
+const EMQX_REASONS: [(&str, &str); 14] = [
     ("client", "normal"),
     ("client_with_will", "disconnect_with_will_message"),
     ("connection_lost", "tcp_closed"),
@@ -66,6 +66,7 @@ const EMQX_REASONS: [(&str, &str); 13] = [
     ("taken_over", "takenover"),
     ("not_authorized", "not_authorized"),
     ("user_removed", "not_authorized"),
+    ("password_changed", "not_authorized"),
     ("token_expired", "not_authorized"),
     ("malformed", "frame_error"),
     ("packet_too_large", "frame_too_large"),

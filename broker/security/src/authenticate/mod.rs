@@ -54,7 +54,7 @@ use self::{
     service::{Attempt, Service},
     tokens::Tokens,
 };
-use crate::{Audit, Users, users::check_name};
+use crate::{Audit, PasswordId, Users, users::check_name};
 
 /// The maximum length of a claimed name in the audit log.
 const CLAIMED_BYTES_MAX: usize = 256;
@@ -70,6 +70,8 @@ pub struct Login {
     pub principal: Principal,
     /// `None` if the user is not stored: bootstrap, anonymous, or a token or certificate without roles.
     pub user_id: Option<UserId>,
+    /// The stored user's password that the client has proved. `None` for any other credential.
+    pub password_id: Option<PasswordId>,
     /// The wall time at which the login ends, as set by the token or the login service. `None` if
     /// it does not expire.
     pub expires_at_ms: Option<i64>,
@@ -159,6 +161,7 @@ impl Login {
         Self {
             principal: Principal::anonymous(),
             user_id: None,
+            password_id: None,
             expires_at_ms: None,
             rights: None,
             is_of_service: false,

@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use super::{Authenticator, Failure, Login, service::Attempt};
 use crate::{
-    PASSWORD_BYTES_MAX, ScramMechanism,
+    PASSWORD_BYTES_MAX, PasswordId, ScramMechanism,
     users::{
         credential::{Credentials, ScramCredential, Tag, are_equal, stable_salt, tag},
         record::Record,
@@ -56,7 +56,7 @@ struct Check<'a> {
 /// The result of a slow check.
 enum Hashed {
     Wrong,
-    Right,
+    Right(PasswordId),
     /// The password matches an imported hash, which these credentials must replace.
     Upgrade(Credentials, OwnedSemaphorePermit),
 }
@@ -92,9 +92,22 @@ impl Passwords {
     }
 }
 
-/// Whether the password with this tag has matched the user's present record.
-fn remembers(user: &Stored, tag: &Tag) -> bool {
-    user.remembered.is_some_and(|known| are_equal(&known, tag))
+/// The credentials in the user's present record that the password with this tag has matched.
+fn remembered<'a>(user: &'a Stored, tag: &Tag) -> Option<&'a Credentials> {
+    user.record
+        .passwords()
+        .zip([user.remembered, user.remembered_kept])
+        .find(|(_, known)| known.is_some_and(|known| are_equal(&known, tag)))
+        .map(|(credentials, _)| credentials)
+}
+
+/// The credentials that a password is known to match without a slow hash.
+fn matching_fast<'a>(user: &'a Stored, check: Check<'_>) -> Option<&'a Credentials> {
+    remembered(user, &check.tag).or_else(|| {
+        user.record
+            .passwords()
+            .find(|credentials| credentials.matches_fast(check.password))
+    })
 }
 
 /// Computes a password's tag. The name is included, so that two users with the same password have
@@ -107,6 +120,7 @@ pub(super) fn login_of(name: &str, user_id: Option<UserId>) -> Login {
     Login {
         principal: Principal::user(name),
         user_id,
+        password_id: None,
         expires_at_ms: None,
         rights: None,
         is_of_service: false,
@@ -183,15 +197,19 @@ impl Authenticator {
 
         self.check_loaded()?;
         for _ in 0..CHECKS_MAX {
-            let Some(user) = users.stored(name) else {
+            let Some(user) = users.for_login(name) else {
                 self.hash(check, None).await?;
                 return Err(Failure::UnknownUser);
             };
 
-            let login = login_of(name, user.record.id);
-            if remembers(&user, &check.tag) || user.record.credentials.matches_fast(password) {
-                self.upgrade_remembered(check, user).await;
-                return Ok(login);
+            let user_id = user.record.id;
+            let login_with = |password_id| Login {
+                password_id: Some(password_id),
+                ..login_of(name, user_id)
+            };
+            if let Some(known) = matching_fast(&user, check) {
+                self.upgrade_remembered(check, &user, known).await;
+                return Ok(login_with(known.id));
             }
 
             let hashed = self.hash(check, Some(&user)).await?;
@@ -203,15 +221,16 @@ impl Authenticator {
                 continue;
             }
 
-            match hashed {
-                Hashed::Wrong => return Err(Failure::BadPassword),
-                Hashed::Right => {}
+            return match hashed {
+                Hashed::Wrong => Err(Failure::BadPassword),
+                Hashed::Right(password_id) => Ok(login_with(password_id)),
                 Hashed::Upgrade(new, permit) => {
+                    let login = login_with(new.id);
                     let new = std::future::ready(Some(new));
                     self.upgrade(name, user.record, new, permit).await;
+                    Ok(login)
                 }
-            }
-            return Ok(login);
+            };
         }
 
         Err(Failure::CredentialChanged)
@@ -223,36 +242,34 @@ impl Authenticator {
         let name = check.name.to_owned();
         let password = Zeroizing::new(check.password.to_vec());
         let offset = user.map(|user| user.offset);
-        let credentials = user
-            .map(|user| user.record.credentials.clone())
-            .unwrap_or_default();
 
         let logins = self.0.clone();
         let work = move || {
-            let present = offset.and_then(|_| logins.users.stored(&name));
+            let present = offset.and_then(|_| logins.users.for_login(&name));
             if present.as_ref().map(|user| user.offset) != offset {
                 // The user has changed, so the caller checks the password again.
                 return Hashed::Wrong;
             }
-
-            // An earlier attempt may have been hashed while this one waited.
-            let is_known = present.is_some_and(|user| remembers(&user, &tag));
-            let is_right = is_known || credentials.matches(&password);
-            let offset = match offset {
-                Some(offset) if is_right => offset,
-                _ => {
-                    logins.queue.note_failure(address);
-                    return Hashed::Wrong;
-                }
+            let Some(user) = present else {
+                std::hint::black_box(Credentials::default().matches(&password));
+                logins.queue.note_failure(address);
+                return Hashed::Wrong;
             };
 
-            logins.users.remember(&name, offset, tag);
-            match logins.passwords.upgrade_permit(&credentials) {
+            // An earlier attempt may have been hashed while this one waited.
+            let matched = remembered(&user, &tag).or_else(|| user.record.matching(&password));
+            let Some(known) = matched else {
+                logins.queue.note_failure(address);
+                return Hashed::Wrong;
+            };
+
+            logins.users.remember(&name, user.offset, known.id, tag);
+            match logins.passwords.upgrade_permit(known) {
                 Some(permit) => {
                     let random = &*logins.core.env.random;
-                    Hashed::Upgrade(Credentials::derive(&password, random), permit)
+                    Hashed::Upgrade(user.record.rehash(known, &password, random), permit)
                 }
-                None => Hashed::Right,
+                None => Hashed::Right(known.id),
             }
         };
 
@@ -261,21 +278,23 @@ impl Authenticator {
         hashed.ok_or(Failure::QueueFull)
     }
 
-    /// Replaces the imported hash, if any, of a user whose password is remembered. The login that
-    /// was hashed has then left early, or its replacement has failed.
-    async fn upgrade_remembered(&self, check: Check<'_>, user: Stored) {
-        let Some(permit) = self.0.passwords.upgrade_permit(&user.record.credentials) else {
+    /// Replaces the credentials of a remembered password, if they are an imported hash. The login
+    /// that was hashed has then left early, or its replacement has failed.
+    async fn upgrade_remembered(&self, check: Check<'_>, user: &Stored, known: &Credentials) {
+        let Some(permit) = self.0.passwords.upgrade_permit(known) else {
             return;
         };
         let (address, bytes) = (check.address, check.password.len());
         let name = check.name.to_owned();
         let password = Zeroizing::new(check.password.to_vec());
         let offset = user.offset;
+        let known = known.clone();
         let logins = self.0.clone();
         let derive = move || {
             // Many devices may share the user, and only one of them needs to replace its hash.
-            let is_unchanged = logins.users.stored(&name)?.offset == offset;
-            is_unchanged.then(|| Credentials::derive(&password, &*logins.core.env.random))
+            let present = logins.users.stored(&name)?;
+            let random = &*logins.core.env.random;
+            (present.offset == offset).then(|| present.record.rehash(&known, &password, random))
         };
         let queue = self.0.queue.clone();
         let new = async move {
@@ -283,7 +302,8 @@ impl Authenticator {
                 .run(AdmissionClass::Begun, address, bytes, derive)
                 .await?
         };
-        self.upgrade(check.name, user.record, new, permit).await;
+        self.upgrade(check.name, user.record.clone(), new, permit)
+            .await;
     }
 
     /// Replaces an imported hash with `credentials`. The work continues in the background if the

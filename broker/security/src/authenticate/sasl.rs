@@ -14,7 +14,10 @@ use super::{
     scram::{Challenge, ClientFirst},
     service::Attempt,
 };
-use crate::{ScramMechanism, users::credential::ScramCredential};
+use crate::{
+    ScramMechanism,
+    users::{credential::ScramCredential, record::Record},
+};
 
 /// The number of random bytes in a server's nonce.
 const NONCE_BYTES: usize = 24;
@@ -168,7 +171,11 @@ impl SaslExchange {
         let shared = &self.authenticator.0;
         // The false salt is derived for every user, so that the timing is the same.
         let false_salt = shared.users.false_salt(mechanism, &first.name);
-        let (owner, credential) = match self.credential(mechanism, &first.name)? {
+        let found = self.user(&first.name)?.and_then(|user| {
+            let credential = user.credentials.scram(mechanism)?;
+            Some((user.id, credential.clone()))
+        });
+        let (owner, credential) = match found {
             Some((owner, credential)) => (Some(owner), credential),
             None => (None, ScramCredential::decoy(mechanism, false_salt)),
         };
@@ -194,29 +201,37 @@ impl SaslExchange {
                 None => Failure::UnknownUser,
             });
         };
-        let server_final = verified?;
-        let used = &scram.challenge.credential;
-        match self.credential(used.mechanism, &scram.name)? {
-            Some(present) if present.0 == owner && present.1 == *used => {
-                Ok(done(login_of(&scram.name, owner), server_final))
+
+        // The proof may be of the current or the kept password, and both may have changed since the
+        // challenge.
+        let mechanism = scram.challenge.credential.mechanism;
+        let user = self.user(&scram.name)?.filter(|user| user.id == owner);
+        for credentials in user.iter().flat_map(Record::passwords) {
+            if let Some(credential) = credentials.scram(mechanism)
+                && let Ok(server_final) = scram.challenge.verify_with(credential, message)
+            {
+                let login = Login {
+                    password_id: owner.map(|_| credentials.id),
+                    ..login_of(&scram.name, owner)
+                };
+                return Ok(done(login, server_final));
             }
-            _ => Err(Failure::CredentialChanged),
         }
+
+        Err(verified.err().unwrap_or(Failure::CredentialChanged))
     }
 
-    fn credential(
-        &self,
-        mechanism: ScramMechanism,
-        name: &str,
-    ) -> Result<Option<(Owner, ScramCredential)>, Failure> {
+    /// The stored user or the bootstrap user, with the credentials that log in at this time.
+    fn user(&self, name: &str) -> Result<Option<Record>, Failure> {
         let shared = &self.authenticator.0;
         if self.authenticator.is_bootstrap(name) {
-            let credential = shared.passwords.bootstrap_credentials.scram(mechanism);
-            return Ok(credential.map(|credential| (None, credential.clone())));
+            return Ok(Some(Record {
+                credentials: shared.passwords.bootstrap_credentials.clone(),
+                ..Record::default()
+            }));
         }
         self.authenticator.check_loaded()?;
-        let user = shared.users.stored(name).map(|stored| stored.record);
-        Ok(user.and_then(|user| Some((user.id, user.credentials.scram(mechanism)?.clone()))))
+        Ok(shared.users.for_login(name).map(|stored| stored.record))
     }
 
     /// Records the claimed name. Rejects an authzid that differs, because no user may act as

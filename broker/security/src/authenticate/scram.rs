@@ -104,6 +104,16 @@ impl Challenge {
 
     /// Checks client-final, and returns server-final.
     pub(super) fn verify(&self, message: &[u8]) -> Result<String, Failure> {
+        self.verify_with(&self.credential, message)
+    }
+
+    /// Like [`Self::verify`], against another credential of the same mechanism. A client can prove
+    /// that one too if it has the challenge's salt and iterations.
+    pub(super) fn verify_with(
+        &self,
+        credential: &ScramCredential,
+        message: &[u8],
+    ) -> Result<String, Failure> {
         let (signed, nonce, proof) = self.parse_final(message).ok_or(Failure::Malformed)?;
         // librdkafka before 2.6.1 repeats its own nonce in front. Kafka accepts any prefix for that.
         if nonce != self.nonce && nonce.strip_prefix(&self.client_nonce) != Some(&self.nonce) {
@@ -114,7 +124,7 @@ impl Challenge {
             stored_key,
             server_key,
             ..
-        } = &self.credential;
+        } = credential;
         let transcript = format!("{},{},{signed}", self.client_first_bare, self.server_first);
         let signature = mechanism.hmac(stored_key, transcript.as_bytes());
         let client_key = proof.iter().zip(signature.as_ref()).map(|(a, b)| a ^ b);

@@ -2,6 +2,7 @@
 
 use std::{
     collections::HashSet,
+    num::NonZeroU32,
     sync::atomic::{AtomicBool, Ordering},
 };
 
@@ -19,15 +20,20 @@ use super::{
     ImportedUser, NewPassword, ScramChange, Users,
     credential::{Credentials, generate_password},
     imported::ImportedHash,
+    passwords::ClearPassword,
     record::Record,
     store::{Decision, Store},
     validate::{self, ScramEdit, check_name, invalid, unacceptable},
 };
-use crate::{AdminError, super_users::check_may_change};
+use crate::{AdminError, rfc3339, super_users::check_may_change};
 
 /// The number of imported users that are stored together. A larger import is audited by batch, not
 /// by user.
 const IMPORT_BATCH_USERS: usize = 1000;
+
+/// The maximum number of times that a new password is hashed, for a user whose credentials keep
+/// changing meanwhile.
+const HASH_ATTEMPTS_MAX: usize = 16;
 
 /// The change that an import makes to one user.
 struct ImportEdit {
@@ -56,13 +62,13 @@ impl Users {
             self.check_right(caller, name)?;
             let roles = validate::roles(roles)?;
 
-            let (credentials, generated) = self.credentials_of(password).await?;
+            let password = self.clear_password(password)?;
             let resource = describe(name, Some(&roles).filter(|roles| !roles.is_empty()));
             let record = Record {
-                id: None,
-                credentials,
                 roles,
+                ..Record::default()
             };
+            let record = self.with_password(record, password.clone(), None).await?;
 
             let exists =
                 AdminError::new(ErrorCode::DuplicateResource, format!("user {name} exists"));
@@ -72,13 +78,13 @@ impl Users {
             };
             self.change(permit, caller, "add-user", resource, name, decide)
                 .await?;
-            Ok(generated)
+            Ok(password.and_then(ClearPassword::into_generated))
         })
     }
 
     /// Replaces all credentials of a user, and the roles if `roles` is given. Returns the password
-    /// if it was generated. Removing the last credential revokes the user's logins, as removing the
-    /// user does.
+    /// if it was generated. The logins with any other password are revoked. Removing the last
+    /// credential revokes all of the user's logins, as removing the user does.
     ///
     /// # Errors
     /// `ResourceNotFound` if there is no such user.
@@ -89,30 +95,110 @@ impl Users {
         password: NewPassword,
         roles: Option<Vec<String>>,
     ) -> BoxFuture<'a, Result<Option<String>, AdminError>> {
-        Box::pin(async move {
-            let permit = self.0.core.rights(caller).cluster(op::Alter)?;
-            check_name(name).map_err(invalid)?;
-            self.check_right(caller, name)?;
+        Box::pin(self.change_password(caller, name, password, roles, None))
+    }
 
-            let roles = roles.map(validate::roles).transpose()?;
-            let (credentials, generated) = self.credentials_of(password).await?;
-            let resource = describe(name, roles.as_ref());
-            let missing = not_found(name);
+    /// Like [`Self::set_password`], but the replaced password logs in for `seconds` more, and its
+    /// logins are revoked only then.
+    ///
+    /// # Errors
+    /// Also `InvalidRequest` if the old or the new password is missing, or below feature level 8.
+    pub fn set_password_keeping_old<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+        password: NewPassword,
+        roles: Option<Vec<String>>,
+        seconds: NonZeroU32,
+    ) -> BoxFuture<'a, Result<Option<String>, AdminError>> {
+        let until_ms = self.0.core.env.wall_ms() + i64::from(seconds.get()) * 1000;
+        Box::pin(self.change_password(caller, name, password, roles, Some(until_ms)))
+    }
 
-            let decide = move |present: Option<Record>| {
-                let present = present.ok_or_else(|| missing.clone())?;
-                let is_revoked = credentials.is_empty() && !present.credentials.is_empty();
-                Ok(Some(Record {
-                    id: if is_revoked { None } else { present.id },
-                    credentials: credentials.clone(),
-                    roles: roles.clone().unwrap_or(present.roles),
-                }))
-            };
+    /// Whether the feature level lets a change of a password revoke logins, or keep the old password.
+    pub fn tracks_passwords(&self) -> bool {
+        self.0.core.image().feature_level >= FeatureLevel::V8
+    }
 
-            self.change(permit, caller, "set-password", resource, name, decide)
-                .await?;
-            Ok(generated)
-        })
+    async fn change_password(
+        &self,
+        caller: &Caller,
+        name: &str,
+        password: NewPassword,
+        roles: Option<Vec<String>>,
+        keep_until_ms: Option<i64>,
+    ) -> Result<Option<String>, AdminError> {
+        let _: MayAlterCluster = self.0.core.rights(caller).cluster(op::Alter)?;
+        check_name(name).map_err(invalid)?;
+        self.check_right(caller, name)?;
+
+        let roles = roles.map(validate::roles).transpose()?;
+        let password = self.clear_password(password)?;
+        if keep_until_ms.is_some() && password.is_none() {
+            return Err(invalid("the old password is kept only beside a new one"));
+        }
+        if keep_until_ms.is_some() && !self.tracks_passwords() {
+            return Err(invalid("keeping the old password needs feature level 8"));
+        }
+
+        let mut attempts = 1;
+        loop {
+            let trying =
+                self.try_password(caller, name, password.clone(), roles.clone(), keep_until_ms);
+            match trying.await {
+                Ok(()) => return Ok(password.and_then(ClearPassword::into_generated)),
+                Err(error)
+                    if error.code == ErrorCode::DuplicateResource
+                        && attempts < HASH_ATTEMPTS_MAX =>
+                {
+                    attempts += 1;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Hashes a new password against the user's credentials, and stores the result. Fails with
+    /// `DuplicateResource`, and stores nothing, if those credentials have changed meanwhile.
+    async fn try_password(
+        &self,
+        caller: &Caller,
+        name: &str,
+        password: Option<ClearPassword>,
+        roles: Option<Vec<String>>,
+        keep_until_ms: Option<i64>,
+    ) -> Result<(), AdminError> {
+        let permit = self.0.core.rights(caller).cluster(op::Alter)?;
+        let before = self.stored(name).map(|stored| stored.record);
+        let before = before.unwrap_or_default();
+        let after = self
+            .with_password(before.clone(), password, keep_until_ms)
+            .await?;
+
+        let mut resource = describe(name, roles.as_ref());
+        if let Some(kept) = &after.kept {
+            let until = rfc3339(kept.until_ms);
+            resource = format!("{resource}, keeping the old password until {until}");
+        }
+
+        let user = name.to_owned();
+        let decide = move |present: Option<Record>| {
+            let present = present.ok_or_else(|| not_found(&user))?;
+            if !present.has_passwords_of(&before) {
+                let message = format!("someone else is changing the password of user {user}");
+                return Err(AdminError::new(ErrorCode::DuplicateResource, message));
+            }
+            if keep_until_ms.is_some() && present.credentials.is_empty() {
+                return Err(invalid(format!("user {user} has no password to keep")));
+            }
+
+            Ok(Some(Record {
+                roles: roles.clone().unwrap_or(present.roles),
+                ..after.clone()
+            }))
+        };
+        self.change(permit, caller, "set-password", resource, name, decide)
+            .await
     }
 
     /// Replaces the roles of a user, and keeps its credentials.
@@ -231,7 +317,8 @@ impl Users {
     }
 
     /// Replaces users' credentials with the hashes of a Mosquitto password file. Existing users
-    /// keep the roles and id. Returns the number of users whose password was replaced.
+    /// keep the roles and id, and a hash that a user already has changes nothing, even after its
+    /// rehash. Returns the number of users whose password was replaced.
     ///
     /// # Errors
     /// All users are checked before any is written. If the topic becomes unavailable midway, the
@@ -258,7 +345,7 @@ impl Users {
         })
     }
 
-    /// Replaces the imported hash in `verified` by `credentials` of the same password, unless the
+    /// Replaces an imported hash in `verified` by `credentials` of the same password, unless the
     /// user has been removed or has got another password meanwhile.
     pub(crate) async fn upgrade(
         &self,
@@ -266,15 +353,15 @@ impl Users {
         verified: &Record,
         credentials: &Credentials,
     ) -> Result<(), AdminError> {
-        let decide = |(): &(), present: Option<Record>| match present {
-            Some(user) if user.id == verified.id && user.credentials == verified.credentials => {
-                let credentials = credentials.clone();
-                Ok(Some(Record {
-                    credentials,
-                    ..user
-                }))
-            }
-            _ => Err(not_found(name)),
+        let decide = |(): &(), present: Option<Record>| {
+            let mut user = present
+                .filter(|user| user.id == verified.id && user.credentials == verified.credentials)
+                .ok_or_else(|| not_found(name))?;
+            let imported = user.imported_mut(credentials.id);
+            imported
+                .ok_or_else(|| not_found(name))?
+                .clone_from(credentials);
+            Ok(Some(user))
         };
         self.store()?.update(&[(name.to_owned(), ())], decide).await
     }
@@ -344,18 +431,12 @@ impl Users {
         caller: &Caller,
         users: &[(String, ImportEdit)],
     ) -> Result<usize, AdminError> {
+        let env = &self.0.core.env;
         let decide = |edit: &ImportEdit, present: Option<Record>| {
-            let credentials = Credentials {
-                imported: Some(edit.hash.clone()),
-                ..Credentials::default()
-            };
-            let user = present.unwrap_or_default();
-            let replaces = !user.credentials.is_empty() && user.credentials != credentials;
+            let mut user = present.unwrap_or_default();
+            let replaces = user.import_hash(&edit.hash, env.wall_ms(), &*env.random);
             edit.replaces.store(replaces, Ordering::Relaxed);
-            Ok(Some(Record {
-                credentials,
-                ..user
-            }))
+            Ok(Some(user))
         };
 
         let audit = &self.0.audit;
@@ -384,28 +465,35 @@ impl Users {
         Ok(replaced.count())
     }
 
-    /// Derives the credentials for `password`. Also returns the password if it was generated.
-    async fn credentials_of(
-        &self,
-        password: NewPassword,
-    ) -> Result<(Credentials, Option<String>), AdminError> {
-        let env = &self.0.core.env;
-        let random = env.random.clone();
-        let chosen = match password {
-            NewPassword::None => return Ok((Credentials::default(), None)),
-            NewPassword::Generate => None,
-            NewPassword::Chosen(password) => Some(Zeroizing::new(password)),
+    /// Validates a chosen password, or generates one.
+    fn clear_password(&self, password: NewPassword) -> Result<Option<ClearPassword>, AdminError> {
+        let (text, is_generated) = match password {
+            NewPassword::None => return Ok(None),
+            NewPassword::Generate => (generate_password(&*self.0.core.env.random), true),
+            NewPassword::Chosen(text) => (text, false),
         };
-        chosen
-            .iter()
-            .try_for_each(|chosen| validate::password(chosen))?;
-        let derive = move || match chosen {
-            Some(password) => (Credentials::derive(password.as_bytes(), &*random), None),
-            None => {
-                let password = generate_password(&*random);
-                let credentials = Credentials::derive_generated(password.as_bytes(), &*random);
-                (credentials, Some(password))
-            }
+        let text = Zeroizing::new(text);
+        validate::password(&text)?;
+        Ok(Some(ClearPassword { text, is_generated }))
+    }
+
+    /// Returns `user` with `password`, which is hashed on another thread, or without any password.
+    async fn with_password(
+        &self,
+        mut user: Record,
+        password: Option<ClearPassword>,
+        keep_until_ms: Option<i64>,
+    ) -> Result<Record, AdminError> {
+        let Some(password) = password else {
+            user.remove_passwords();
+            return Ok(user);
+        };
+
+        let env = &self.0.core.env;
+        let (now_ms, random) = (env.wall_ms(), env.random.clone());
+        let derive = move || {
+            user.set_password(&password, keep_until_ms, now_ms, &*random);
+            user
         };
         env.blocking("derive credentials", derive)
             .await
@@ -468,11 +556,10 @@ impl Users {
     }
 }
 
-/// Returns the user after `edits`. An imported hash and the fast HMAC belong to an older password,
-/// and are dropped.
+/// Returns the user after `edits`.
 fn with_scram(present: Option<Record>, edits: &[ScramEdit]) -> Decision {
     let mut user = present.unwrap_or_default();
-    let mut scram = user.credentials.scram;
+    let mut scram = user.credentials.scram.clone();
     for (mechanism, credential) in edits {
         let before = scram.len();
         scram.retain(|one| one.mechanism != *mechanism);
@@ -483,10 +570,7 @@ fn with_scram(present: Option<Record>, edits: &[ScramEdit]) -> Decision {
         scram.extend(credential.clone());
     }
     scram.sort_by_key(|one| one.mechanism);
-    user.credentials = Credentials {
-        scram,
-        ..Credentials::default()
-    };
+    user.set_scram(scram);
     Ok(Some(user).filter(|user| !user.credentials.is_empty()))
 }
 

@@ -44,7 +44,12 @@ pub(crate) struct ScramCredential {
     pub(crate) server_key: Vec<u8>,
 }
 
-/// All credentials of one user.
+/// Tells the passwords that a user has had apart, however they are hashed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PasswordId(pub(super) u64);
+
+/// The stored forms of one password. Kafka's request can also give each mechanism a password of its
+/// own.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Credentials {
     /// At most one per mechanism, in the order of the mechanisms.
@@ -54,6 +59,12 @@ pub(crate) struct Credentials {
     pub(crate) fast: Option<Tag>,
     /// An imported hash as text. A user that has one has no other credential.
     pub(crate) imported: Option<String>,
+    pub(crate) id: PasswordId,
+    /// Whether logins with `id` may have used another password, which Kafka's request has replaced.
+    pub(crate) shares_id: bool,
+    /// The digest of the imported hash that `scram` has replaced, by which a repeated import is
+    /// recognised.
+    pub(crate) rehashed_import: Option<Tag>,
 }
 
 /// Generates a password of 192 random bits in URL-safe characters. The password cannot be mistaken
@@ -94,6 +105,21 @@ pub(crate) fn stable_salt(key: &[u8], mechanism: ScramMechanism, name: &str) -> 
 /// Compares in a time that depends on the lengths only.
 pub(crate) fn are_equal(left: &[u8], right: &[u8]) -> bool {
     left.ct_eq(right).into()
+}
+
+/// A digest of `parts`, joined.
+fn digest_of(parts: &[&[u8]]) -> Tag {
+    tag(&hmac::Key::new(hmac::HMAC_SHA256, &[]), parts)
+}
+
+// === impl PasswordId ===
+
+impl PasswordId {
+    pub(super) fn generate(random: &dyn Random) -> Self {
+        let mut bytes = [0; size_of::<u64>()];
+        random.fill(&mut bytes);
+        Self(u64::from_be_bytes(bytes))
+    }
 }
 
 // === impl ScramMechanism ===
@@ -185,13 +211,15 @@ impl ScramCredential {
         }
     }
 
-    /// Whether `password` matches. This is slow.
-    fn matches(&self, password: &[u8]) -> bool {
+    /// Derives the credential of `password` with this salt and these iterations. This is slow.
+    fn derive_with_same_salt(&self, password: &[u8]) -> Self {
         let mechanism = self.mechanism;
         let salted = mechanism.salted_password(password, &self.salt, self.iterations);
-        let client_key = mechanism.hmac(&salted, b"Client Key");
-        let stored_key = mechanism.hash(client_key.as_ref());
-        are_equal(stored_key.as_ref(), &self.stored_key)
+        Self::from_salted(mechanism, self.iterations, self.salt.clone(), &salted)
+    }
+
+    fn has_key_of(&self, other: &Self) -> bool {
+        are_equal(&self.stored_key, &other.stored_key)
     }
 }
 
@@ -200,10 +228,18 @@ impl ScramCredential {
 impl Credentials {
     /// Derives both SCRAM credentials of a password, with new salts. This is slow.
     pub(crate) fn derive(password: &[u8], random: &dyn Random) -> Self {
-        let derive = |mechanism| {
-            let mut salt = vec![0; SALT_BYTES];
-            random.fill(&mut salt);
-            ScramCredential::derive(mechanism, password, salt)
+        Self::default().derive_with_same_salts(password, random)
+    }
+
+    /// Like [`Self::derive`], with the salt and iterations of each mechanism that `self` has.
+    pub(super) fn derive_with_same_salts(&self, password: &[u8], random: &dyn Random) -> Self {
+        let derive = |mechanism| match self.scram(mechanism) {
+            Some(credential) => credential.derive_with_same_salt(password),
+            None => {
+                let mut salt = vec![0; SALT_BYTES];
+                random.fill(&mut salt);
+                ScramCredential::derive(mechanism, password, salt)
+            }
         };
         Self {
             scram: ScramMechanism::VALUES.map(derive).into(),
@@ -211,11 +247,9 @@ impl Credentials {
         }
     }
 
-    /// As [`Self::derive`], for a password from [`generate_password`].
-    pub(super) fn derive_generated(password: &[u8], random: &dyn Random) -> Self {
-        let mut credentials = Self::derive(password, random);
-        credentials.fast = credentials.fast_tag(password);
-        credentials
+    /// Stores the fast HMAC of `password`, which must come from [`generate_password`].
+    pub(super) fn allow_fast_check(&mut self, password: &[u8]) {
+        self.fast = self.fast_tag(password);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -235,23 +269,77 @@ impl Credentials {
         self.fast.is_some_and(is_same)
     }
 
-    /// Whether the password matches any credential. This is slow. A wrong password takes about the
-    /// same time for any set of credentials, so that the timing does not reveal whether a user
-    /// exists.
+    /// Whether the password matches any credential. This is slow.
     pub(crate) fn matches(&self, password: &[u8]) -> bool {
-        let imported = self.imported.as_deref().map(ImportedHash::parse);
-        if matches!(imported, Some(Ok(hash)) if hash.matches(password)) {
-            return true;
+        self.matching(None, password).is_some()
+    }
+
+    /// Returns `self` or `kept`, whichever has a credential that the password matches. `kept` must
+    /// have the salts and iterations of `self`.
+    ///
+    /// This is slow. A wrong password takes about the same time for any set of credentials, so that
+    /// the timing does not reveal whether a user exists.
+    pub(super) fn matching<'a>(
+        &'a self,
+        kept: Option<&'a Self>,
+        password: &[u8],
+    ) -> Option<&'a Self> {
+        if self.matches_imported(password) {
+            return Some(self);
         }
-        let matches = |mechanism| match self.scram(mechanism) {
-            Some(credential) => credential.matches(password),
-            None => {
+
+        for mechanism in ScramMechanism::VALUES {
+            let Some(current) = self.scram(mechanism) else {
                 let decoy = ScramCredential::decoy(mechanism, vec![0; SALT_BYTES]);
-                std::hint::black_box(decoy.matches(password));
-                false
+                std::hint::black_box(decoy.derive_with_same_salt(password));
+                continue;
+            };
+
+            let derived = current.derive_with_same_salt(password);
+            if derived.has_key_of(current) {
+                return Some(self);
             }
-        };
-        ScramMechanism::VALUES.into_iter().any(matches)
+            let old = kept.and_then(|kept| kept.scram(mechanism));
+            if old.is_some_and(|old| derived.has_key_of(old)) {
+                return kept;
+            }
+        }
+
+        kept.filter(|kept| kept.matches_imported(password))
+    }
+
+    /// Whether every login with these credentials' id has used `password`. This is slow.
+    pub(super) fn is_only_of(&self, password: &[u8]) -> bool {
+        if self.shares_id {
+            return false;
+        }
+        if self.scram.is_empty() {
+            return self.matches_imported(password);
+        }
+        self.scram
+            .iter()
+            .all(|one| one.derive_with_same_salt(password).has_key_of(one))
+    }
+
+    /// The digest of the imported hash that these credentials are, or have replaced.
+    pub(super) fn import_digest(&self) -> Option<Tag> {
+        match &self.imported {
+            Some(hash) => Some(digest_of(&[hash.as_bytes()])),
+            None => self.rehashed_import,
+        }
+    }
+
+    /// A digest that changes with any credential, except at the rehash of an imported one.
+    pub(super) fn fingerprint(&self) -> Tag {
+        self.import_digest().unwrap_or_else(|| {
+            let keys: Vec<&[u8]> = self.scram.iter().map(|one| &*one.stored_key).collect();
+            digest_of(&keys)
+        })
+    }
+
+    fn matches_imported(&self, password: &[u8]) -> bool {
+        let imported = self.imported.as_deref().map(ImportedHash::parse);
+        matches!(imported, Some(Ok(hash)) if hash.matches(password))
     }
 
     fn fast_tag(&self, password: &[u8]) -> Option<Tag> {
@@ -280,7 +368,8 @@ mod tests {
     #[test]
     fn only_a_generated_password_has_a_fast_path() {
         let random = SeededRandom::new(2);
-        let generated = Credentials::derive_generated(b"secret", &random);
+        let mut generated = Credentials::derive(b"secret", &random);
+        generated.allow_fast_check(b"secret");
         assert!(generated.matches_fast(b"secret") && generated.matches(b"secret"));
         assert!(!generated.matches_fast(b"secreT") && !generated.matches(b"secreT"));
         let chosen = Credentials::derive(b"secret", &random);

@@ -17,6 +17,7 @@ pub(super) mod credential;
 pub(super) mod imported;
 mod leader;
 mod local;
+pub(super) mod passwords;
 mod provision;
 pub(super) mod record;
 mod removed;
@@ -36,7 +37,8 @@ use mainstem_record::Offset;
 use tokio::sync::watch;
 
 pub use self::{
-    credential::{ScramMechanism, generate_password},
+    credential::{PasswordId, ScramMechanism, generate_password},
+    passwords::Revision,
     provision::{PlannedUser, Provisioned},
     removed::Roles,
     validate::{PASSWORD_BYTES_MAX, USER_NAME_BYTES_MAX},
@@ -44,6 +46,7 @@ pub use self::{
 use self::{
     credential::{Tag, stable_salt},
     local::LocalCopy,
+    passwords::PasswordIds,
     record::Record,
     store::Store,
 };
@@ -199,9 +202,15 @@ impl Users {
         Record::with_id(value, UserId(offset.0)).map(Vec::from)
     }
 
-    /// The offset of a stored user's last record, which differs after every change.
-    pub fn revision(&self, name: &str) -> Option<Offset> {
-        Some(self.stored(name)?.offset)
+    /// Returns a value that differs once the user is replaced, has other roles, or no longer has the
+    /// credentials of the password `password_id`. `None` if the user is not stored.
+    pub fn revision(&self, name: &str, password_id: Option<PasswordId>) -> Option<Revision> {
+        Some(self.for_login(name)?.record.revision(password_id))
+    }
+
+    /// The ids of a user's passwords. `None` if the user is not stored.
+    pub(crate) fn password_ids(&self, name: &str) -> Option<PasswordIds> {
+        self.0.local.table.password_ids(name)
     }
 
     /// The id of a user. `None` if the user is not stored.
@@ -226,8 +235,8 @@ impl Users {
         }
     }
 
-    /// Returns a receiver whose value grows when a user is removed or a user's roles change, which
-    /// includes adding a user with roles.
+    /// Returns a receiver whose value grows when a user is removed, gets another password or has its
+    /// roles changed, which includes adding a user with roles.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.0.local.changes.subscribe()
     }
@@ -243,9 +252,16 @@ impl Users {
         self.0.local.table.get(name)
     }
 
-    /// Keeps the tag of a verified password until the user's record at `offset` is replaced.
-    pub(super) fn remember(&self, name: &str, offset: Offset, tag: Tag) {
-        self.0.local.table.remember(name, offset, tag);
+    /// A user with only the credentials that log in at this time.
+    pub(super) fn for_login(&self, name: &str) -> Option<Stored> {
+        let mut user = self.stored(name)?;
+        user.record.expire_kept(self.0.core.env.wall_ms());
+        Some(user)
+    }
+
+    /// Keeps the tag of the verified password `id` until the user's record at `offset` is replaced.
+    pub(super) fn remember(&self, name: &str, offset: Offset, id: PasswordId, tag: Tag) {
+        self.0.local.table.remember(name, offset, id, tag);
     }
 
     /// The SCRAM salt to present for a user without such a credential. Like a real salt, it is the

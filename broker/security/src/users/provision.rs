@@ -16,11 +16,13 @@ use mainstem_broker_core::{
 use mainstem_config::SecurityConfig;
 use mainstem_env::{BoxFuture, Random};
 use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
 
 use super::{
     Users,
     change::{describe, stopping},
-    credential::{Credentials, has_generated_form},
+    credential::has_generated_form,
+    passwords::ClearPassword,
     record::Record,
     validate::{self, check_name, invalid},
 };
@@ -94,14 +96,14 @@ impl PlannedUser {
     }
 
     /// Hashes the password, which is slow. Returns `None` if `before` contradicts the plan.
-    fn write(&self, before: Option<Record>, random: &dyn Random) -> Option<UserWrite> {
+    fn write(&self, before: Option<Record>, now_ms: i64, random: &dyn Random) -> Option<UserWrite> {
         let is_stored = |password: &[u8]| {
             before.as_ref().is_some_and(|user| {
                 user.credentials.matches_fast(password) || user.credentials.matches(password)
             })
         };
-        let password = self.password.as_deref().map(str::as_bytes);
-        let new_password = password.filter(|password| !is_stored(password));
+        let password = self.password.as_deref();
+        let new_password = password.filter(|password| !is_stored(password.as_bytes()));
 
         let after = match &before {
             None if !self.new => return None,
@@ -110,13 +112,13 @@ impl PlannedUser {
             Some(user) if self.new => user.clone(),
             _ => {
                 let mut user = before.clone().unwrap_or_default();
-                user.credentials = match new_password {
-                    Some(password) if self.generated => {
-                        Credentials::derive_generated(password, random)
-                    }
-                    Some(password) => Credentials::derive(password, random),
-                    None => user.credentials,
-                };
+                if let Some(text) = new_password {
+                    let password = ClearPassword {
+                        text: Zeroizing::new(text.to_owned()),
+                        is_generated: self.generated,
+                    };
+                    user.set_password(&password, None, now_ms, random);
+                }
                 if !self.roles.is_empty() {
                     user.roles.clone_from(&self.roles);
                 }
@@ -207,7 +209,8 @@ impl Users {
             let hash = move || {
                 let writes = part.into_iter().map(|user| {
                     let before = this.stored(&user.name).map(|stored| stored.record);
-                    let write = user.write(before, &*this.0.core.env.random);
+                    let env = &this.0.core.env;
+                    let write = user.write(before, env.wall_ms(), &*env.random);
                     (user.name, write)
                 });
                 writes.collect::<Vec<_>>()

@@ -5,29 +5,43 @@
 //!
 //! ```text
 //! key of a user      u8 0, the name in UTF-8
-//! its value          u8 version (1)
+//! its value          u8 version (1 or 2)
 //!                    i64 user id; -1: the offset of this record, which creates the user
-//!                    u8 flags: 1 SCRAM-SHA-256, 2 SCRAM-SHA-512, 4 fast HMAC, 8 imported hash
+//!                    in version 2: u64 id of the password; u8 1 if a password is kept, else 0
+//!                    with a kept password: u64 its id, i64 the wall time of its end in ms
+//!                    the credentials, and then those of the kept password
+//!                    varint number of roles, and each as text
+//! no value           the user is removed
+//!
+//! credentials        u8 flags: 1 SCRAM-SHA-256, 2 SCRAM-SHA-512, 4 fast HMAC, 8 imported hash;
+//!                              in version 2 also 16 rehashed import, 32 shared password id
 //!                    for each SCRAM flag: varint iterations, bytes salt,
 //!                                         StoredKey and ServerKey (32 or 64 bytes each)
 //!                    with flag 4: 16 bytes of HMAC-SHA-256(first salt, password)
 //!                    with flag 8: text, the hash as Mosquitto writes it
-//!                    varint number of roles, and each as text
-//! no value           the user is removed
+//!                    with flag 16: 16 bytes of HMAC-SHA-256(empty key, text of the imported hash)
 //!
 //! key of the secret  u8 1
 //! its value          32 random bytes, from which false SCRAM salts are derived
 //! ```
 //!
-//! A value is the whole user, so compaction may keep just the last one.
+//! A value is the whole user, so compaction may keep just the last one. Version 2 belongs to feature
+//! level 8, and is written only for a user that version 1 cannot describe. In version 1, the id of
+//! the password is 0.
 
 use bytes::Bytes;
 use mainstem_broker_core::codec::{Reader, Writer};
 use mainstem_broker_mapping::UserId;
 
-use super::credential::{Credentials, ITERATIONS, ITERATIONS_MAX, ScramCredential, ScramMechanism};
+use super::{
+    credential::{
+        Credentials, ITERATIONS, ITERATIONS_MAX, PasswordId, ScramCredential, ScramMechanism,
+    },
+    passwords::{KeptPassword, PasswordIds},
+};
 
-const VERSION: u8 = 1;
+const VERSION_1: u8 = 1;
+const VERSION_2: u8 = 2;
 const USER_KEY: u8 = 0;
 const SECRET_KEY: u8 = 1;
 /// The id of a user in the record that creates it.
@@ -35,7 +49,9 @@ const NEW_ID: i64 = -1;
 /// The flag of the fast HMAC. The flags of the SCRAM credentials are the codes of the mechanisms.
 const FAST: u8 = 4;
 const IMPORTED: u8 = 8;
-const FLAGS_MAX: u8 = 15;
+const REHASHED_IMPORT: u8 = 16;
+const SHARES_ID: u8 = 32;
+const FLAGS_MAX: u8 = 63;
 
 /// The key of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +65,10 @@ pub(super) enum Key<'a> {
 pub(crate) struct Record {
     /// `None` in the record that creates the user.
     pub(crate) id: Option<UserId>,
+    /// The credentials of the current password.
     pub(crate) credentials: Credentials,
+    /// The password before the current one, whose time may have ended.
+    pub(crate) kept: Option<Box<KeptPassword>>,
     pub(crate) roles: Vec<String>,
 }
 
@@ -76,25 +95,19 @@ impl<'a> Key<'a> {
 
 impl Record {
     pub(crate) fn encode(&self) -> Bytes {
-        let Credentials {
-            scram,
-            fast,
-            imported,
-        } = &self.credentials;
-        let mut flags = scram.iter().fold(0, |all, one| all | one.mechanism as u8);
-        flags |= fast.map_or(0, |_| FAST) | imported.as_ref().map_or(0, |_| IMPORTED);
+        let is_version_2 = self.needs_version_2();
+        let mut writer = Writer::new(if is_version_2 { VERSION_2 } else { VERSION_1 });
+        writer.i64(self.id.map_or(NEW_ID, |id| id.0));
+        if is_version_2 {
+            let ids = self.password_ids();
+            writer.u64(ids.current.0);
+            writer.optional(ids.kept, |writer, (id, until_ms)| {
+                writer.u64(id.0).i64(until_ms);
+            });
+        }
 
-        let mut writer = Writer::new(VERSION);
-        writer.i64(self.id.map_or(NEW_ID, |id| id.0)).u8(flags);
-        for one in scram {
-            writer.varint(one.iterations.into()).bytes(&one.salt);
-            writer.raw(&one.stored_key).raw(&one.server_key);
-        }
-        if let Some(fast) = fast {
-            writer.raw(fast);
-        }
-        if let Some(imported) = imported {
-            writer.text(imported);
+        for credentials in self.passwords() {
+            write_credentials(&mut writer, credentials);
         }
 
         writer.varint(self.roles.len() as u64);
@@ -107,26 +120,38 @@ impl Record {
     /// Decodes a value. Returns `None` if the value is corrupt or of an unknown version.
     pub(crate) fn decode(value: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(value);
-        let id = read_id(&mut reader)?;
-        let flags = reader.u8().filter(|flags| *flags <= FLAGS_MAX)?;
-        let mut credentials = Credentials::default();
-        for mechanism in ScramMechanism::VALUES {
-            if flags & mechanism as u8 != 0 {
-                credentials.scram.push(read_scram(&mut reader, mechanism)?);
-            }
-        }
-        if flags & FAST != 0 {
-            credentials.fast = Some(reader.id()?);
-        }
-        if flags & IMPORTED != 0 {
-            credentials.imported = Some(reader.text()?.to_owned());
-        }
+        let (id, password_ids) = read_ids(&mut reader)?;
+        let credentials = read_credentials(&mut reader, password_ids.current)?;
+        let kept = match password_ids.kept {
+            Some((kept_id, until_ms)) => Some(Box::new(KeptPassword {
+                credentials: read_credentials(&mut reader, kept_id)?,
+                until_ms,
+            })),
+            None => None,
+        };
+
         let roles = reader.list(|reader| reader.text().map(str::to_owned))?;
         reader.rest().is_empty().then_some(Self {
             id,
             credentials,
+            kept,
             roles,
         })
+    }
+
+    /// Whether the user has anything that nodes below feature level 8 cannot read.
+    pub(super) fn needs_version_2(&self) -> bool {
+        self.password_ids() != PasswordIds::default()
+            || self.credentials.shares_id
+            || self.credentials.rehashed_import.is_some()
+    }
+
+    /// Drops what needs version 2. The current password still logs in.
+    pub(super) fn reduce_to_version_1(&mut self) {
+        self.credentials.id = PasswordId::default();
+        self.credentials.shares_id = false;
+        self.credentials.rehashed_import = None;
+        self.kept = None;
     }
 
     /// Re-encodes a value with `id`, unless the value already has an id.
@@ -138,16 +163,90 @@ impl Record {
 
     /// The id in a valid value, without decoding the rest.
     pub(super) fn id_in(value: &[u8]) -> Option<UserId> {
-        read_id(&mut Reader::new(value)).flatten()
+        read_ids(&mut Reader::new(value))?.0
+    }
+
+    /// The ids of the passwords in a valid value, without decoding the rest.
+    pub(super) fn password_ids_in(value: &[u8]) -> Option<PasswordIds> {
+        Some(read_ids(&mut Reader::new(value))?.1)
     }
 }
 
-fn read_id(reader: &mut Reader<'_>) -> Option<Option<UserId>> {
-    reader.u8().filter(|version| *version == VERSION)?;
-    match reader.i64()? {
-        NEW_ID => Some(None),
-        id => (id >= 0).then_some(Some(UserId(id))),
+fn write_credentials(writer: &mut Writer, credentials: &Credentials) {
+    let mut flags = 0;
+    for one in &credentials.scram {
+        flags |= one.mechanism as u8;
     }
+    for (flag, is_set) in [
+        (FAST, credentials.fast.is_some()),
+        (IMPORTED, credentials.imported.is_some()),
+        (REHASHED_IMPORT, credentials.rehashed_import.is_some()),
+        (SHARES_ID, credentials.shares_id),
+    ] {
+        if is_set {
+            flags |= flag;
+        }
+    }
+    writer.u8(flags);
+
+    for one in &credentials.scram {
+        writer.varint(one.iterations.into()).bytes(&one.salt);
+        writer.raw(&one.stored_key).raw(&one.server_key);
+    }
+    if let Some(fast) = &credentials.fast {
+        writer.raw(fast);
+    }
+    if let Some(imported) = &credentials.imported {
+        writer.text(imported);
+    }
+    if let Some(digest) = &credentials.rehashed_import {
+        writer.raw(digest);
+    }
+}
+
+/// Reads the start of a value: the ids of the user and of its passwords.
+fn read_ids(reader: &mut Reader<'_>) -> Option<(Option<UserId>, PasswordIds)> {
+    let version = reader.u8()?;
+    let user_id = match reader.i64()? {
+        NEW_ID => None,
+        id if id >= 0 => Some(UserId(id)),
+        _ => return None,
+    };
+
+    let password_ids = match version {
+        VERSION_1 => PasswordIds::default(),
+        VERSION_2 => PasswordIds {
+            current: PasswordId(reader.u64()?),
+            kept: reader.optional(|reader| Some((PasswordId(reader.u64()?), reader.i64()?)))?,
+        },
+        _ => return None,
+    };
+    Some((user_id, password_ids))
+}
+
+fn read_credentials(reader: &mut Reader<'_>, id: PasswordId) -> Option<Credentials> {
+    let flags = reader.u8().filter(|flags| *flags <= FLAGS_MAX)?;
+    let mut credentials = Credentials {
+        id,
+        shares_id: flags & SHARES_ID != 0,
+        ..Credentials::default()
+    };
+
+    for mechanism in ScramMechanism::VALUES {
+        if flags & mechanism as u8 != 0 {
+            credentials.scram.push(read_scram(reader, mechanism)?);
+        }
+    }
+    if flags & FAST != 0 {
+        credentials.fast = Some(reader.id()?);
+    }
+    if flags & IMPORTED != 0 {
+        credentials.imported = Some(reader.text()?.to_owned());
+    }
+    if flags & REHASHED_IMPORT != 0 {
+        credentials.rehashed_import = Some(reader.id()?);
+    }
+    Some(credentials)
 }
 
 fn read_scram(reader: &mut Reader<'_>, mechanism: ScramMechanism) -> Option<ScramCredential> {
@@ -176,14 +275,34 @@ mod tests {
             fast in any::<Option<[u8; 16]>>(),
             imported in option::of(".{0,40}"),
             roles in vec(".{1,10}", 0..4),
+            version_2 in any::<Option<(u64, bool, Option<[u8; 16]>)>>(),
+            kept_until_ms in any::<Option<i64>>(),
         ) {
             let scram = ScramMechanism::VALUES.into_iter().zip(salts);
             let scram = scram.filter_map(|(mechanism, salt)| {
                 Some(ScramCredential::from_salted(mechanism, iterations, salt?, b"salted"))
             });
-            let credentials = Credentials { scram: scram.collect(), fast, imported };
-            let record = Record { id: id.map(UserId), credentials, roles };
+            let (password_id, shares_id, rehashed_import) = version_2.unwrap_or_default();
+            let credentials = Credentials {
+                scram: scram.collect(),
+                fast,
+                imported,
+                id: PasswordId(password_id),
+                shares_id,
+                rehashed_import,
+            };
+            let kept = kept_until_ms.map(|until_ms| {
+                let credentials = Credentials { id: PasswordId(7), ..credentials.clone() };
+                Box::new(KeptPassword { credentials, until_ms })
+            });
+            let record = Record { id: id.map(UserId), credentials, kept, roles };
+
+            let mut reduced = record.clone();
+            reduced.reduce_to_version_1();
+            assert_eq!(reduced.encode()[0], VERSION_1);
+
             let value = record.encode();
+            assert_eq!(Record::password_ids_in(&value), Some(record.password_ids()));
             assert_eq!(Record::id_in(&value), record.id);
             assert!(Record::decode(&value) == Some(record));
             assert!((0..value.len()).all(|end| Record::decode(&value[..end]).is_none()));
@@ -193,18 +312,37 @@ mod tests {
 
     #[test]
     fn the_format_is_as_documented() {
-        let record = Record {
+        let mut record = Record {
             id: Some(UserId(258)),
             credentials: Credentials {
                 imported: Some("$6".to_owned()),
                 ..Credentials::default()
             },
+            kept: None,
             roles: vec!["r".to_owned()],
         };
         assert_eq!(
             &record.encode()[..],
             b"\x01\0\0\0\0\0\0\x01\x02\x08\x02$6\x01\x01r"
         );
+
+        let new = Credentials {
+            id: PasswordId(3),
+            shares_id: true,
+            ..Credentials::default()
+        };
+        record.kept = Some(Box::new(KeptPassword {
+            credentials: std::mem::replace(&mut record.credentials, new),
+            until_ms: 4,
+        }));
+        let parts: [&[u8]; 4] = [
+            b"\x02\0\0\0\0\0\0\x01\x02",
+            b"\0\0\0\0\0\0\0\x03",
+            b"\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x04",
+            b"\x20\x08\x02$6\x01\x01r",
+        ];
+        assert_eq!(record.encode(), parts.concat());
+
         assert_eq!(&Key::User("a").encode()[..], b"\0a");
         assert_eq!(Key::decode(b"\0a"), Some(Key::User("a")));
         assert_eq!(Key::decode(&Key::Secret.encode()), Some(Key::Secret));

@@ -12,6 +12,7 @@ use mainstem_broker_core::{
     BrokerError, Core, ErrorCode, calls::Code, coordinator::InternalTopic, core::SecurityError,
     routing::Leader,
 };
+use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{CallError, Service};
 use mainstem_record::PartitionId;
 use uuid::Uuid;
@@ -99,8 +100,11 @@ impl Store {
     ) -> Result<(), AdminError> {
         let next_value = |name: &str, edit: &E| {
             let present = self.local.table.get(name).map(|stored| stored.record);
+            // A stored record of version 2 proves the level, even if this node's image lags.
+            let is_version_2 = present.as_ref().is_some_and(Record::needs_version_2);
             match decide(edit, present)? {
-                Some(record) => Ok(Some(record.encode())),
+                Some(record) if is_version_2 => Ok(Some(record.encode())),
+                Some(record) => Ok(Some(self.encode_for_level(record))),
                 None => self.removal(name),
             }
         };
@@ -129,7 +133,7 @@ impl Store {
 
             // A value that does not decode locks the user, as it did in the source cluster.
             let record = Record::decode(value).unwrap_or_default();
-            Ok(Some(Record { id: None, ..record }.encode()))
+            Ok(Some(self.encode_for_level(Record { id: None, ..record })))
         };
         self.write(run, values, next_value).await
     }
@@ -139,6 +143,14 @@ impl Store {
         let roles = self.local.table.roles(name, None);
         let roles = [roles.held, roles.former].concat();
         removed::value(&self.core.image(), name, &roles)
+    }
+
+    /// Encodes a user in a version that every node of the cluster can read.
+    fn encode_for_level(&self, mut record: Record) -> Bytes {
+        if self.core.image().feature_level < FeatureLevel::V8 {
+            record.reduce_to_version_1();
+        }
+        record.encode()
     }
 
     /// Stores the value that `decide` returns for each name and edit.

@@ -1,7 +1,8 @@
 //! The local copy of the users: the last record of each, still encoded, in one allocation.
 //!
 //! ```text
-//! entry   i64 offset of the record, 16 bytes remembered tag, u16 bytes of the name, name, value
+//! entry   i64 offset of the record, 16 bytes remembered tag each for the current and the kept
+//!         password, u16 bytes of the name, name, value
 //! ```
 //!
 //! A [removed](super::removed) user that had roles keeps an entry, but counts as no user.
@@ -19,15 +20,17 @@ use mainstem_record::{Offset, murmur2};
 use parking_lot::RwLock;
 
 use super::{
-    credential::Tag,
+    credential::{PasswordId, Tag},
+    passwords::PasswordIds,
     record::Record,
     removed::{self, Roles},
 };
 
 const SHARDS: usize = 256;
-/// The position of the tag in an entry.
+/// The position of the current password's tag in an entry.
 const TAG_AT: usize = 8;
-const NAME_LENGTH_AT: usize = TAG_AT + size_of::<Tag>();
+const KEPT_TAG_AT: usize = TAG_AT + size_of::<Tag>();
+const NAME_LENGTH_AT: usize = KEPT_TAG_AT + size_of::<Tag>();
 const NAME_AT: usize = NAME_LENGTH_AT + 2;
 
 /// All users.
@@ -52,8 +55,10 @@ pub(crate) struct Stored {
     pub(crate) record: Record,
     /// The offset of the record.
     pub(crate) offset: Offset,
-    /// The tag of a password that has matched this record.
+    /// The tag of a password that has matched the current credentials of this record.
     pub(crate) remembered: Option<Tag>,
+    /// The same for the kept password, so that a fleet that uses both needs no further hashes.
+    pub(crate) remembered_kept: Option<Tag>,
 }
 
 /// The result of checking a write that was decided on an older copy of the table.
@@ -114,7 +119,12 @@ impl Table {
         })
     }
 
-    /// Applies a record, and returns whether any user's rights may have changed.
+    pub(super) fn password_ids(&self, name: &str) -> Option<PasswordIds> {
+        self.with(name, |entry| Record::password_ids_in(entry.value()))
+            .flatten()
+    }
+
+    /// Applies a record, and returns whether any user's rights or logins may have changed.
     pub(super) fn apply(&self, name: &str, offset: Offset, value: Option<&[u8]>) -> bool {
         let Some(value) = value else {
             self.remove(name, offset);
@@ -153,19 +163,27 @@ impl Table {
             return true;
         }
         match replaced.and_then(|old| old.decode()) {
-            Some(old) => old.record.id != Some(id) || old.record.roles != record.roles,
+            Some(old) => {
+                old.record.id != Some(id)
+                    || old.record.roles != record.roles
+                    || old.record.password_ids() != record.password_ids()
+            }
             None => !record.roles.is_empty(),
         }
     }
 
-    /// Remembers `tag` for as long as the record at `offset` is the user's last.
-    pub(super) fn remember(&self, name: &str, offset: Offset, tag: Tag) {
+    /// Remembers `tag` for the password `id`, for as long as the record at `offset` is the user's
+    /// last.
+    pub(super) fn remember(&self, name: &str, offset: Offset, id: PasswordId, tag: Tag) {
         let hash = self.hash(name.as_bytes());
         let mut shard = self.shard(name).write();
         if let Some(entry) = shard.entries.find_mut(hash, |entry| entry.is(name))
             && entry.offset() == offset
         {
-            entry.0[TAG_AT..NAME_LENGTH_AT].copy_from_slice(&tag);
+            let ids = Record::password_ids_in(entry.value());
+            let is_current = ids.is_some_and(|ids| ids.current == id);
+            let at = if is_current { TAG_AT } else { KEPT_TAG_AT };
+            entry.0[at..at + tag.len()].copy_from_slice(&tag);
         }
     }
 
@@ -257,7 +275,7 @@ impl Entry {
         let length = u16::try_from(name.len()).ok()?.to_be_bytes();
         let offset = offset.0.to_be_bytes();
         let tag = Tag::default();
-        let parts: [&[u8]; 5] = [&offset, &tag, &length, name.as_bytes(), value];
+        let parts: [&[u8]; 6] = [&offset, &tag, &tag, &length, name.as_bytes(), value];
         Some(Self(parts.concat().into()))
     }
 
@@ -297,12 +315,17 @@ impl Entry {
     fn decode(&self) -> Option<Stored> {
         let mut record = Record::decode(self.value())?;
         record.id = Some(self.id());
-        let tag: Tag = self.array(TAG_AT);
         Some(Stored {
             record,
             offset: self.offset(),
-            remembered: (tag != Tag::default()).then_some(tag),
+            remembered: self.tag(TAG_AT),
+            remembered_kept: self.tag(KEPT_TAG_AT),
         })
+    }
+
+    fn tag(&self, at: usize) -> Option<Tag> {
+        let tag: Tag = self.array(at);
+        (tag != Tag::default()).then_some(tag)
     }
 }
 
@@ -327,11 +350,12 @@ mod tests {
 
     #[test]
     fn a_user_with_every_credential_takes_at_most_400_bytes() {
-        let record = Record {
-            id: None,
-            credentials: Credentials::derive_generated(b"password", &SeededRandom::new(1)),
+        let mut record = Record {
+            credentials: Credentials::derive(b"password", &SeededRandom::new(1)),
             roles: vec!["devices".to_owned()],
+            ..Record::default()
         };
+        record.credentials.allow_fast_check(b"password");
         let (table, value) = (Table::new(), record.encode());
         // Most shards have just doubled at this size, which is the worst case.
         let users = 30_000;
@@ -423,10 +447,10 @@ mod tests {
         let table = Table::new();
         let remembered = || table.get("a").expect("stored").remembered;
         table.apply("a", Offset(0), Some(&value(None, &[])));
-        table.remember("a", Offset(0), [1; 16]);
+        table.remember("a", Offset(0), PasswordId::default(), [1; 16]);
         assert_eq!(remembered(), Some([1; 16]));
         table.apply("a", Offset(1), Some(&value(Some(0), &[])));
-        table.remember("a", Offset(0), [1; 16]);
+        table.remember("a", Offset(0), PasswordId::default(), [1; 16]);
         assert_eq!(remembered(), None);
     }
 

@@ -367,12 +367,11 @@ impl<'s> Shell<'s> {
         if self.end.is_some() {
             return;
         }
-        let Some(reauthentication) = self.guard.as_deref_mut().and_then(Guard::reauthentication)
-        else {
+        let Some(guard) = &mut self.guard else {
             return;
         };
 
-        match reauthentication.poll_answer(task) {
+        match guard.poll_answer(task) {
             Poll::Ready(Ok(auth)) => {
                 let encoded = auth.encode(&self.peer, self.output.tail());
                 self.written(PacketType::Auth, &auth, encoded);

@@ -62,7 +62,8 @@ pub(crate) enum End {
     TakenOver,
     /// An operator disconnected the client.
     Kicked,
-    /// The client's user was removed, the client was banned, or its certificate was revoked.
+    /// The client's user was removed, its password was changed, the client was banned, or its
+    /// certificate was revoked.
     Revoked(Revocation),
     /// The token that the client logged in with has expired.
     TokenExpired,
@@ -161,6 +162,7 @@ impl End {
             Self::Revoked(Revocation::Removed) => "user_removed",
             Self::Revoked(Revocation::Banned) => "banned",
             Self::Revoked(Revocation::Certificate) => "certificate_revoked",
+            Self::Revoked(Revocation::PasswordChanged) => "password_changed",
             Self::TokenExpired => "token_expired",
             Self::Shutdown => "shutdown",
             Self::Moved => "moved",
@@ -198,6 +200,7 @@ impl End {
             Self::Revoked(Revocation::Removed) => Some("the user was removed"),
             Self::Revoked(Revocation::Banned) => Some("banned"),
             Self::Revoked(Revocation::Certificate) => Some("the client certificate is revoked"),
+            Self::Revoked(Revocation::PasswordChanged) => Some("the password was changed"),
             Self::Kicked => Some("disconnected by an operator"),
             Self::TokenExpired => Some("the token has expired"),
             Self::SlowConsumer => Some("slow consumer: client is too far behind"),
@@ -497,6 +500,7 @@ mod tests {
             Revocation::Removed,
             Revocation::Banned,
             Revocation::Certificate,
+            Revocation::PasswordChanged,
         ]
         .map(End::Revoked)
         {

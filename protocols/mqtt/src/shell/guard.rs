@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use mainstem_broker::{
     Caller,
-    security::{Admitted, LoginError, Revocation, SaslExchange, SaslStep, Security},
+    security::{Admitted, LoginError, PasswordId, Revocation, SaslExchange, SaslStep, Security},
 };
 use mainstem_config::SaslMechanism;
 use mainstem_env::{BoxFuture, Env};
@@ -49,7 +49,7 @@ pub(crate) struct Reauthentication {
 
 enum Verified {
     Challenge(Box<SaslExchange>, Bytes),
-    Done(Bytes),
+    Done(Bytes, Option<PasswordId>),
 }
 
 // === impl Guard ===
@@ -95,6 +95,14 @@ impl Guard {
         self.reauthentication.as_deref_mut()
     }
 
+    /// Polls a re-authentication for the AUTH to send, or for the reason to end the connection.
+    pub(crate) fn poll_answer(&mut self, task: &mut TaskContext<'_>) -> Poll<Result<Auth, End>> {
+        match &mut self.reauthentication {
+            Some(reauthentication) => reauthentication.poll_answer(&self.admitted, task),
+            None => Poll::Pending,
+        }
+    }
+
     /// Checks the login against the current users and bans.
     pub(crate) fn revocation(&self) -> Option<Revocation> {
         self.admitted.check()
@@ -125,7 +133,7 @@ impl Guard {
 // === impl Reauthentication ===
 
 impl Reauthentication {
-    /// Starts to verify an AUTH from the client. [`Self::poll_answer`] returns the answer.
+    /// Starts to verify an AUTH from the client. [`Guard::poll_answer`] returns the answer.
     ///
     /// # Errors
     /// See [`AuthFlow::packet`].
@@ -140,8 +148,11 @@ impl Reauthentication {
         Ok(())
     }
 
-    /// Polls for the AUTH to send, or for the reason to end the connection.
-    pub(crate) fn poll_answer(&mut self, task: &mut TaskContext<'_>) -> Poll<Result<Auth, End>> {
+    fn poll_answer(
+        &mut self,
+        admitted: &Admitted,
+        task: &mut TaskContext<'_>,
+    ) -> Poll<Result<Auth, End>> {
         let Some(step) = &mut self.step else {
             return Poll::Pending;
         };
@@ -152,7 +163,10 @@ impl Reauthentication {
                 self.exchange = Some(*exchange);
                 self.flow.challenge(&challenge)
             }
-            Ok(Verified::Done(response)) => self.flow.succeed(&response),
+            Ok(Verified::Done(response, password_id)) => {
+                admitted.set_password_id(password_id);
+                self.flow.succeed(&response)
+            }
             Err(LoginError::Busy | LoginError::Unavailable) => Err(DecodeError::new(
                 ReasonCode::SERVER_BUSY,
                 "too many logins are waiting",
@@ -188,5 +202,5 @@ async fn verify(
         authenticator.delay_failure(began).await;
         return Err(error);
     }
-    Ok(Verified::Done(response))
+    Ok(Verified::Done(response, login.password_id))
 }

@@ -10,6 +10,7 @@ pub(super) fn of_disconnect(reason: &str) -> String {
         "taken_over" => "another connection took the client id",
         "kicked" => "an operator kicked the client",
         "user_removed" => "its user was removed",
+        "password_changed" => "its password was changed",
         "banned" => "the client was banned",
         "certificate_revoked" => "its certificate was revoked",
         "token_expired" => "its token expired",

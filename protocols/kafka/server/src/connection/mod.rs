@@ -137,7 +137,8 @@ pub(crate) enum End {
     /// The client did not re-authenticate in time.
     #[error("the login has expired")]
     Expired,
-    /// The user was removed, the client is banned, or its certificate is revoked.
+    /// The user was removed, the password was changed, the client is banned, or its certificate is
+    /// revoked.
     #[error("the login is revoked: {0:?}")]
     Revoked(Revocation),
     /// The client has reached its connection limit.

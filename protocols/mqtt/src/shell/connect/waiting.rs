@@ -104,7 +104,9 @@ impl Waiter<'_, '_> {
         Poll::Ready(match end {
             End::Revoked(Revocation::Banned) => login_error(LoginError::Banned),
             End::Revoked(Revocation::Certificate) => login_error(LoginError::Revoked),
-            End::Revoked(Revocation::Removed) => login_error(LoginError::BadCredentials),
+            End::Revoked(Revocation::Removed | Revocation::PasswordChanged) => {
+                login_error(LoginError::BadCredentials)
+            }
             _ => TOKEN_EXPIRED,
         })
     }
