@@ -480,15 +480,10 @@ impl<'s> Shell<'s> {
         }
 
         let was_full = !self.output.has_room();
-        let was_blocked = self.output.is_blocked();
         self.output.age(self.deadlines.now);
         match self.output.poll_write(&mut *self.stream, task) {
             Ok(written) => {
-                if was_blocked && written.bytes > 0 {
-                    // The client works through a backlog, which may hold the answer to its ping.
-                    self.deadlines.heard();
-                }
-                self.deadlines.wrote(written.bytes > 0, !written.all);
+                self.deadlines.wrote(written.bytes, !written.all);
                 (was_full && self.output.has_room())
                     || (self.outbound.has_ready() && self.may_feed())
             }
@@ -509,8 +504,7 @@ impl<'s> Shell<'s> {
         let is_reading = self.takes_input()
             && !self.budget.is_paused()
             && !self.input.has_frame(self.context.packet_bytes_max);
-        let is_listening = is_reading && !self.output.is_awaited();
-        self.deadlines.paused(!is_listening);
+        self.deadlines.paused(!is_reading);
         if self.is_throttled() || self.budget.is_paused() || self.is_publish_paused() {
             // The client may be blocked in sending, and so unable to read.
             self.deadlines.restart_stall();
@@ -532,7 +526,7 @@ impl<'s> Shell<'s> {
             && let Some(passed) = self.deadlines.poll(&self.context.env, task)
         {
             match passed {
-                PassedDeadline::KeepAlive if is_listening => self.end(End::KeepAlive),
+                PassedDeadline::KeepAlive if is_reading => self.end(End::KeepAlive),
                 PassedDeadline::KeepAlive => self.deadlines.heard(),
                 PassedDeadline::WriteStall if self.deadlines.has_write_failed() => {
                     let cause = "timed out handling the last packets after a failed write";

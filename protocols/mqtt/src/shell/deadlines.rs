@@ -1,6 +1,10 @@
 //! The deadlines of a connection: keep alive, write stall, the rest of a large packet, the broker's
 //! answer, and drain.
 //!
+//! The keep alive counts from the client's last *sign of life*: it has sent bytes, or has taken
+//! some that were waiting for it. A slow line takes them from the kernel long before the socket
+//! becomes writable, so the kernel is *probed* for as long as it may hold many.
+//!
 //! All deadlines share one timer, which is reset only when it has fired or an earlier deadline
 //! appears. So activity costs only a timestamp.
 
@@ -20,8 +24,11 @@ pub(super) const DRAIN_MAX: Duration = Duration::from_secs(2);
 /// The time that a connection has after a failed write to handle the packets that have arrived.
 const LAST_READS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The number of times within the write stall timeout that the kernel is asked for progress.
-const PROBES_PER_STALL: u16 = 8;
+/// The number of probes within the write stall timeout or the keep alive, whichever is shorter.
+const PROBES_PER_TIMEOUT: u32 = 8;
+
+/// The size from which a write is followed by probes even if the stream has accepted all of it.
+const PROBED_WRITE_BYTES_MIN: usize = 16 << 10;
 
 /// The longest stall that a keep alive allows. It also applies to a client without a keep alive.
 const EXTENDED_STALL_MAX: Duration = Duration::from_secs(3600);
@@ -50,7 +57,7 @@ pub(crate) struct Deadlines {
     pub(crate) now: Duration,
     /// One and a half keep alive periods, if there is a keep alive.
     keep_alive: Option<Duration>,
-    last_packet: Duration,
+    last_sign_of_life: Duration,
     /// Whether reading was paused in the last pass.
     was_paused: bool,
     stall: Duration,
@@ -60,10 +67,10 @@ pub(crate) struct Deadlines {
     has_write_failed: bool,
     /// Whether the kernel can report its unsent bytes.
     is_probing: bool,
-    /// The number of probes since `stalled_since`.
-    probes: u16,
-    /// The number of intervals between probes by which the present stall may exceed `stall`.
-    extensions: u16,
+    /// The time of the last probe, or of the write that began the probes. `None` if none is needed.
+    probed_at: Option<Duration>,
+    /// The time by which the present stall may exceed `stall`.
+    extension: Duration,
     /// The result of the last probe since the stream accepted bytes.
     unsent: Option<u32>,
     /// The deadline for more of an incomplete packet. `None` if no such packet holds much memory.
@@ -105,14 +112,14 @@ impl Deadlines {
         Self {
             now,
             keep_alive,
-            last_packet: now,
+            last_sign_of_life: now,
             was_paused: false,
             stall,
             stalled_since: None,
             has_write_failed: false,
             is_probing: false,
-            probes: 0,
-            extensions: 0,
+            probed_at: None,
+            extension: Duration::ZERO,
             unsent: None,
             more_by: None,
             answer_by: None,
@@ -124,7 +131,7 @@ impl Deadlines {
     /// Restarts the keep alive. Any bytes count, because a large packet on a slow link may take
     /// longer than the keep alive.
     pub(crate) fn heard(&mut self) {
-        self.last_packet = self.now;
+        self.last_sign_of_life = self.now;
     }
 
     /// Records whether reading is paused. The client's packets may be waiting during a pause, so
@@ -136,15 +143,23 @@ impl Deadlines {
         self.was_paused = is_paused;
     }
 
-    /// Records a write: whether the stream accepted any bytes, and whether bytes are left.
-    pub(crate) fn wrote(&mut self, took: bool, left: bool) {
-        if !left {
-            self.stalled_since = None;
-        } else if took || self.stalled_since.is_none() {
-            self.stalled_since = Some(self.now);
-            self.probes = 0;
-            self.extensions = 0;
-            self.unsent = None;
+    /// Records a write in which the stream accepted `bytes`, and whether it `is_blocked` on more.
+    pub(crate) fn wrote(&mut self, bytes: usize, is_blocked: bool) {
+        let was_blocked = self.stalled_since.is_some();
+        if was_blocked && is_blocked && bytes == 0 {
+            return;
+        }
+
+        if was_blocked {
+            // The client works through a backlog, which may hold the answer to its ping.
+            self.heard();
+        }
+        self.stalled_since = is_blocked.then_some(self.now);
+        self.extension = Duration::ZERO;
+
+        self.unsent = None;
+        if self.is_probing && (was_blocked || is_blocked || bytes >= PROBED_WRITE_BYTES_MIN) {
+            self.probed_at = Some(self.now);
         }
     }
 
@@ -152,8 +167,9 @@ impl Deadlines {
     pub(crate) fn write_failed(&mut self) {
         self.has_write_failed = true;
         self.is_probing = false;
+        self.probed_at = None;
         self.stall = LAST_READS_TIMEOUT;
-        self.extensions = 0;
+        self.extension = Duration::ZERO;
         self.stalled_since = Some(self.now);
     }
 
@@ -165,19 +181,26 @@ impl Deadlines {
         self.is_probing
     }
 
-    /// Asks for probes during each later stall. A socket becomes writable only after the peer has
-    /// taken many bytes, which can take a slow line longer than the timeout.
+    /// Asks for probes after each later write that leaves many bytes in the kernel.
     pub(crate) fn start_probing(&mut self) {
         self.is_probing = true;
     }
 
-    /// Records the kernel's unsent bytes. A change restarts the write stall timeout, and so does
-    /// the first probe, before which the peer may have taken bytes.
+    /// Records the kernel's unsent bytes. A change is a sign of life, and restarts the write stall
+    /// timeout. So does the first probe, before which the peer may have taken bytes, but that is no
+    /// sign of life.
     pub(crate) fn probed(&mut self, unsent: u32) {
-        self.probes += 1;
-        if self.unsent.replace(unsent) != Some(unsent) {
-            self.restart_stall();
+        match self.unsent.replace(unsent) {
+            None => self.restart_stall(),
+            Some(before) if before != unsent => {
+                self.heard();
+                self.restart_stall();
+            }
+            Some(_) => {}
         }
+
+        let has_waiting_bytes = unsent > 0 || self.stalled_since.is_some();
+        self.probed_at = has_waiting_bytes.then_some(self.now);
     }
 
     /// Sets the deadline for more of an incomplete packet, unless it is set already, or clears it.
@@ -191,8 +214,7 @@ impl Deadlines {
             return;
         }
 
-        self.probes = 0;
-        self.extensions = 0;
+        self.extension = Duration::ZERO;
         if let Some(since) = &mut self.stalled_since {
             *since = self.now;
         }
@@ -201,17 +223,12 @@ impl Deadlines {
     /// Whether the write stall deadline is still shorter than one and a half keep alive periods.
     pub(crate) fn is_stall_within_keep_alive(&self) -> bool {
         let allowed = self.keep_alive.unwrap_or(EXTENDED_STALL_MAX);
-        self.stall_after(PROBES_PER_STALL + self.extensions) < allowed.min(EXTENDED_STALL_MAX)
+        self.stall + self.extension < allowed.min(EXTENDED_STALL_MAX)
     }
 
-    /// Postpones the write stall deadline until after the next probe.
+    /// Postpones the write stall deadline by a fraction of its timeout.
     pub(crate) fn extend_stall(&mut self) {
-        self.extensions += 1;
-    }
-
-    /// The duration of a stall at the probe with this number.
-    fn stall_after(&self, probes: u16) -> Duration {
-        self.stall * u32::from(probes) / u32::from(PROBES_PER_STALL)
+        self.extension += self.stall / PROBES_PER_TIMEOUT;
     }
 
     /// Gives the broker `limit` for its next answer, unless that deadline is already set. `None`
@@ -234,33 +251,38 @@ impl Deadlines {
     }
 
     fn earliest(&self) -> Option<(Duration, PassedDeadline)> {
-        let keep_alive = self.keep_alive.map(|period| self.last_packet + period);
-        let stall = self.stalled_since.map(|since| {
-            let last_probe = PROBES_PER_STALL + self.extensions;
-            if self.is_probing && self.probes < last_probe {
-                (
-                    since + self.stall_after(self.probes + 1),
-                    PassedDeadline::WriteProbe,
-                )
-            } else {
-                (
-                    since + self.stall_after(last_probe),
-                    PassedDeadline::WriteStall,
-                )
-            }
-        });
+        let keep_alive = self.keep_alive.map(|limit| self.last_sign_of_life + limit);
+        let stall = self
+            .stalled_since
+            .map(|since| since + self.stall + self.extension);
 
-        let mut earliest = keep_alive.map(|at| (at, PassedDeadline::KeepAlive));
-        let mut consider = |deadline: Option<(Duration, PassedDeadline)>| {
-            if deadline.is_some_and(|(at, _)| earliest.is_none_or(|(first, _)| at < first)) {
-                earliest = deadline;
+        let mut earliest = None;
+        let mut consider = |deadline: Option<Duration>, passed: PassedDeadline| {
+            if let Some(at) = deadline
+                && earliest.is_none_or(|(first, _)| at < first)
+            {
+                earliest = Some((at, passed));
             }
         };
-        consider(stall);
-        consider(self.more_by.map(|at| (at, PassedDeadline::Dribble)));
-        consider(self.answer_by.map(|at| (at, PassedDeadline::Unanswered)));
-        consider(self.drain_until.map(|at| (at, PassedDeadline::Drain)));
+        consider(
+            self.next_probe([keep_alive, stall]),
+            PassedDeadline::WriteProbe,
+        );
+        consider(keep_alive, PassedDeadline::KeepAlive);
+        consider(stall, PassedDeadline::WriteStall);
+        consider(self.more_by, PassedDeadline::Dribble);
+        consider(self.answer_by, PassedDeadline::Unanswered);
+        consider(self.drain_until, PassedDeadline::Drain);
         earliest
+    }
+
+    /// Returns the time of the next probe. One is due at each of `deadlines`, which it may avert.
+    fn next_probe(&self, deadlines: [Option<Duration>; 2]) -> Option<Duration> {
+        let probed_at = self.probed_at?;
+        let timeout = self.stall.min(self.keep_alive.unwrap_or(Duration::MAX));
+
+        let ahead = deadlines.into_iter().flatten().filter(|at| *at > probed_at);
+        Some(ahead.fold(probed_at + timeout / PROBES_PER_TIMEOUT, Duration::min))
     }
 
     /// Returns a deadline that has passed. Otherwise the task is woken at the next deadline.
@@ -382,16 +404,16 @@ mod tests {
         let (env, clock) = world();
         let mut deadlines = Deadlines::new(seconds(0), None, seconds(30));
         assert_eq!(poll_at(&mut deadlines, &env, &clock, 1000), None);
-        deadlines.wrote(false, true);
+        deadlines.wrote(0, true);
         assert_eq!(poll_at(&mut deadlines, &env, &clock, 1020), None);
-        deadlines.wrote(true, true);
-        deadlines.wrote(false, true);
+        deadlines.wrote(1, true);
+        deadlines.wrote(0, true);
         assert_eq!(poll_at(&mut deadlines, &env, &clock, 1049), None);
         assert_eq!(
             poll_at(&mut deadlines, &env, &clock, 1050),
             Some(PassedDeadline::WriteStall)
         );
-        deadlines.wrote(true, false);
+        deadlines.wrote(1, false);
         assert_eq!(poll_at(&mut deadlines, &env, &clock, 9000), None);
         assert!(
             !deadlines.timer.is_running(),
@@ -403,7 +425,7 @@ mod tests {
     fn a_stall_does_not_count_while_a_quota_holds_the_client_up() {
         let (env, clock) = world();
         let mut deadlines = Deadlines::new(seconds(0), None, seconds(30));
-        deadlines.wrote(false, true);
+        deadlines.wrote(0, true);
         assert_eq!(poll_at(&mut deadlines, &env, &clock, 29), None);
         deadlines.restart_stall();
         assert_eq!(poll_at(&mut deadlines, &env, &clock, 58), None);
@@ -418,7 +440,7 @@ mod tests {
         let (env, clock) = world();
         let mut deadlines = Deadlines::new(seconds(0), None, seconds(32));
         deadlines.start_probing();
-        deadlines.wrote(true, true);
+        deadlines.wrote(1, true);
         let stalled_at = (1..200).find(|&at| {
             loop {
                 match poll_at(&mut deadlines, &env, &clock, at) {
@@ -435,7 +457,7 @@ mod tests {
         let (env, clock) = world();
         let mut deadlines = Deadlines::new(seconds(0), keep_alive, seconds(32));
         deadlines.start_probing();
-        deadlines.wrote(true, true);
+        deadlines.wrote(1, true);
 
         (1..5000).find(|&at| {
             deadlines.heard();
@@ -464,6 +486,42 @@ mod tests {
             Some(4 + 3600)
         );
         assert_eq!(end_of_extended_stall(None, 0), Some(4 + 3600));
+    }
+
+    /// Returns the second in which a silent client's keep alive of 40 s passes. The connection writes
+    /// `bytes` after 30 s, and the peer takes some of them in each second up to `moves_until`.
+    fn end_of_silence(bytes: usize, is_blocked: bool, moves_until: u64) -> Option<u64> {
+        let (env, clock) = world();
+        let mut deadlines = Deadlines::new(seconds(0), Some(seconds(40)), seconds(3600));
+        deadlines.start_probing();
+        assert_eq!(poll_at(&mut deadlines, &env, &clock, 30), None);
+        deadlines.wrote(bytes, is_blocked);
+
+        (31..500).find(|&at| {
+            loop {
+                match poll_at(&mut deadlines, &env, &clock, at) {
+                    Some(PassedDeadline::WriteProbe) => {
+                        deadlines.probed(500 - at.min(moves_until) as u32);
+                    }
+                    passed => return passed == Some(PassedDeadline::KeepAlive),
+                }
+            }
+        })
+    }
+
+    #[test]
+    fn bytes_that_wait_do_not_prolong_the_keep_alive() {
+        assert_eq!(end_of_silence(100, false, 0), Some(40));
+        assert_eq!(end_of_silence(PROBED_WRITE_BYTES_MIN, false, 0), Some(40));
+        assert_eq!(end_of_silence(PROBED_WRITE_BYTES_MIN, true, 0), Some(40));
+    }
+
+    #[test]
+    fn a_peer_that_takes_bytes_from_the_kernel_is_alive() {
+        for is_blocked in [false, true] {
+            let end = end_of_silence(PROBED_WRITE_BYTES_MIN, is_blocked, 200);
+            assert_eq!(end, Some(240));
+        }
     }
 
     #[test]

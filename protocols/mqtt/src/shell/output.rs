@@ -88,8 +88,6 @@ pub(crate) struct Output {
     sent: PacketTotals,
     /// The size up to which packets share a TLS record. `None` without TLS.
     record_bytes_max: Option<NonZeroU16>,
-    /// Whether a reply was added since the output was last idle.
-    has_reply: bool,
     /// Whether the stream did not take everything at the last write.
     is_blocked: bool,
 }
@@ -173,21 +171,6 @@ impl Output {
     /// Whether another message may be added.
     pub(crate) fn has_room(&self) -> bool {
         !self.is_blocked && self.len() < self.feed_bytes()
-    }
-
-    pub(crate) fn note_reply(&mut self) {
-        self.has_reply = true;
-    }
-
-    /// Whether the client may hold back its next ping, because it waits for a reply or for the end
-    /// of a large message.
-    pub(crate) fn is_awaited(&self) -> bool {
-        (self.is_blocked && self.has_reply) || self.len() >= OUTPUT_BYTES_MAX
-    }
-
-    /// Whether the stream has left bytes unwritten at the last write.
-    pub(crate) fn is_blocked(&self) -> bool {
-        self.is_blocked
     }
 
     /// Whether everything is written and flushed.
@@ -276,7 +259,6 @@ impl Output {
             bytes += count;
         }
         self.is_blocked = false;
-        self.has_reply = false;
         let mut tail = std::mem::take(&mut self.tail);
         // Only a request beyond the room that is left recovers the room of the written bytes.
         let wanted = TAIL_BYTES.max(tail.capacity() + 1);

@@ -134,7 +134,6 @@ impl Shell<'_> {
             _ if self.deadlines.has_write_failed() => {}
             Ok(()) => {
                 self.output.end_packet();
-                self.output.note_reply();
                 self.context.metrics.sent(kind);
                 self.tap().sent(packet);
             }
