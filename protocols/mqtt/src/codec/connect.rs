@@ -6,8 +6,8 @@ use bytes::Bytes;
 use mainstem_broker::has_control_character;
 
 use super::{
-    DecodeError, Limits, Peer, Properties, PropertyId, QoS, ReasonCode, TopicName, Utf8Str,
-    Version,
+    DecodeError, Limits, Peer, Properties, PropertyId, PropertyWriter, QoS, ReasonCode, TopicName,
+    Utf8Str, Version,
     properties::{Allowed, Budget},
     read::Reader,
 };
@@ -174,6 +174,23 @@ impl Connect {
             password,
             properties,
         })
+    }
+
+    /// Splits the packet into its will and the settings that a session needs. The latter leave out
+    /// the credentials and the user properties, and share no memory with the packet.
+    pub(crate) fn after_login(self) -> (Connect, Option<Will>) {
+        let unused = PropertyId::AuthenticationData.bit() | PropertyId::UserProperty.bit();
+        let properties = PropertyWriter::after(&self.properties.without(unused)).finish();
+
+        let settings = Connect {
+            client_id: self.client_id.detached(),
+            will: None,
+            username: self.username.as_ref().map(Utf8Str::detached),
+            password: None,
+            properties,
+            ..self
+        };
+        (settings, self.will)
     }
 
     /// The number of seconds that the session outlives the connection. `u32::MAX` means forever.

@@ -46,7 +46,7 @@ use super::{
 };
 use crate::codec::{
     Auth, ConnAck, Connect, DecodeError, Peer, Properties, PropertyId, PropertyWriter, ReasonCode,
-    Utf8Str, Version, packet::PacketType,
+    Utf8Str, Version, Will, packet::PacketType,
 };
 
 /// The window of an MQTT 3 bridge, which cannot announce a Receive Maximum. This is Mosquitto's
@@ -198,6 +198,10 @@ pub(crate) async fn open(
         let identity = limit.run("login", pin!(identified)).await?;
         pending = None;
 
+        // The session may wait for a disk, and must not keep memory from other logins meanwhile.
+        let (connect, will) = connect.after_login();
+        handshake.release_login_memory();
+
         let opened = {
             let waiter = Waiter {
                 context,
@@ -205,7 +209,9 @@ pub(crate) async fn open(
                 handshake: Mutex::new(&mut handshake),
                 drain: &drain,
             };
-            let opening = pin!(open_session(&waiter, identity, transport, port, rules));
+            let opening = pin!(open_session(
+                &waiter, identity, will, transport, port, rules
+            ));
             waiter.finish(opening).await?
         };
         Ok::<_, Rejected>((connect, opened))
@@ -304,17 +310,17 @@ fn check_node(context: &Context) -> Result<(), DecodeError> {
     Ok(())
 }
 
-/// Checks the node's state, the CONNECT and the connection quota. Returns the client's mount point
-/// and its meter.
+/// Checks the node's state, the will, the client id and the connection quota. Returns the client's
+/// mount point and its meter.
 fn admit(
     context: &Context,
-    connect: &Connect,
+    will: Option<&Will>,
     caller: &Caller,
     rules: &ListenerRules,
 ) -> Result<(Option<Arc<MountPoint>>, Meter), DecodeError> {
     check_node(context)?;
 
-    if let Some(will) = &connect.will
+    if let Some(will) = will
         && !will.is_payload_format_kept()
     {
         let reason = ReasonCode::PAYLOAD_FORMAT_INVALID;
@@ -346,6 +352,7 @@ fn admit(
 async fn open_session(
     waiter: &Waiter<'_, '_>,
     mut identity: Identity,
+    will: Option<Will>,
     transport: Transport,
     listener_port: u16,
     rules: &ListenerRules,
@@ -355,7 +362,7 @@ async fn open_session(
     } = *waiter;
     let caller = &identity.caller;
     let (mount_point, meter) =
-        admit(context, connect, caller, rules).map_err(|error| waiter.reject(error))?;
+        admit(context, will.as_ref(), caller, rules).map_err(|error| waiter.reject(error))?;
 
     if let Some(pacer) = &context.pacer {
         // The same program may just have closed another connection, whose will must not follow its birth message.
@@ -368,7 +375,8 @@ async fn open_session(
         session_expiry_s: granted.session_expiry_s,
         v5: connect.version.is_v5(),
         hands_over: true,
-        will: connect.will.as_ref().map(convert::will_up),
+        // The copy frees the CONNECT's buffer, of which the will is the last slice.
+        will: will.map(|will| convert::will_up(&will)),
         receive_maximum: window(context, connect),
     };
 

@@ -161,6 +161,13 @@ impl Handshake<'_> {
         }
     }
 
+    /// Gives back the memory of the login's packets. Only the bytes behind them are kept, of which
+    /// there are at most [`OWN_BYTES`].
+    pub(super) fn release_login_memory(&mut self) {
+        self.input.compact();
+        self.lease.set(0);
+    }
+
     /// Grows the full buffer of a large packet. Under pressure this waits for the whole rest of the
     /// packet, so that a login waits only once.
     async fn make_room(&mut self) {
