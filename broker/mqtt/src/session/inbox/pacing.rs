@@ -56,6 +56,11 @@ impl Pacing {
         }
     }
 
+    /// Whether the client has stopped acknowledging, as far as an adaptive window can tell.
+    pub(super) fn seems_paused(&self) -> bool {
+        self.window.seems_paused()
+    }
+
     pub(super) fn is_resending(&self) -> bool {
         self.is_resending
     }
@@ -143,12 +148,12 @@ impl Inbox {
         }
     }
 
-    /// Returns the time at which a full window opens by itself. `None` if no timer is needed.
-    pub(crate) fn window_opens_at(&self) -> Option<Duration> {
+    /// Returns the time at which a full window doubles by itself. `None` if no timer is needed.
+    pub(crate) fn window_doubles_at(&self) -> Option<Duration> {
         if !self.pacing.is_narrowed {
             return None;
         }
-        self.pacing.window.opens_at()
+        self.pacing.window.doubles_at()
     }
 
     /// Returns the size that the connection must enforce from now on, if that has changed.

@@ -5,12 +5,15 @@
 //! acknowledges nothing until it has a thousand. So the window follows the acknowledgements:
 //!
 //! ```text
-//!                     the full window gets no acknowledgement,
-//!                          or only late ones in a burst
-//!  paced: 20, later up to  ───────────────────────────────────>  open: 1,024
+//!                          each second in which a full window
+//!                          gets no acknowledgement doubles it
+//!  paced: 20, later up to  ───────────────────────────────────>  open: 40, 80, ... 1,024
 //!  one second's            <───────────────────────────────────
 //!  acknowledgements          acknowledgements are evenly spaced
 //! ```
+//!
+//! Messages that were sent cannot be taken back. So the window opens in steps, and a handler that
+//! pauses for a few seconds finds only a few more messages.
 //!
 //! A client that works on many messages at once acknowledges evenly too, but each message late. Its
 //! rate depends on the window, so the paced size also covers the delay of its first acknowledgement.
@@ -28,16 +31,19 @@ pub(super) const WINDOW_MAX: u16 = 1024;
 /// in a larger window thus gets this far with each connection.
 const ACKS_BEFORE_GROWTH: usize = 300;
 
-/// The time without an acknowledgement after which a full window opens. It is longer than a second,
-/// because many handlers and polling loops sleep for exactly that long.
+/// The time without an acknowledgement after which a full window first doubles. It is longer than a
+/// second, because many handlers and polling loops sleep for exactly that long.
 const COLLECTOR_WAIT: Duration = Duration::from_millis(1500);
 
 /// The same for a client that has been acknowledging one message at a time. Its handler is probably
 /// blocked, and would not be helped by more messages.
 const HANDLER_WAIT: Duration = Duration::from_secs(10);
 
-/// The wait of a full window after which a burst of acknowledgements is late. A collector that
-/// flushes every second is never silent for [`COLLECTOR_WAIT`], but all its bursts are late.
+/// The time after which a full window doubles again, while its client stays silent.
+const DOUBLING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The wait of a full window after which a burst of acknowledgements is late, and doubles it too. A
+/// collector that flushes every second is never silent for [`COLLECTOR_WAIT`].
 const LATE_BURST_WAIT: Duration = Duration::from_millis(800);
 
 /// The acknowledgements within this time count as having come together.
@@ -75,8 +81,10 @@ pub(crate) enum WindowRule {
 pub(super) struct AdaptiveWindow {
     /// The part of the paced size that exceeds [`WINDOW_MIN`].
     growth: usize,
-    /// True while the client is treated as a collector.
-    is_open: bool,
+    /// The size that doubling has reached. 0 unless the client is treated as a collector.
+    open_size: usize,
+    /// True if silence has doubled the window since the last acknowledgement.
+    is_silent: bool,
     /// True if the window stays open for the rest of the connection.
     is_kept_open: bool,
     first_answer: FirstAnswer,
@@ -84,7 +92,7 @@ pub(super) struct AdaptiveWindow {
     floor: usize,
     /// The number of messages that the client has completed on this connection.
     completed: usize,
-    /// The time since which the window has been full without an acknowledgement.
+    /// The time since which the window has been full at its present size without an acknowledgement.
     full_since: Option<Duration>,
     rate: AckRate,
     group: AckGroup,
@@ -122,7 +130,6 @@ struct AckGroup {
     is_continuation: bool,
     /// True if a full window has waited [`LATE_BURST_WAIT`] for this group.
     is_late: bool,
-    follows_late_burst: bool,
 }
 
 // === impl WindowRule ===
@@ -159,21 +166,28 @@ impl WindowRule {
 impl AdaptiveWindow {
     /// Returns the number of messages that may be in flight, as of the last input.
     pub(super) fn size(&self) -> usize {
-        if self.is_open {
-            WINDOW_MAX.into()
-        } else {
-            self.floor.max(usize::from(WINDOW_MIN) + self.growth)
-        }
+        let paced = self.floor.max(usize::from(WINDOW_MIN) + self.growth);
+        paced.max(self.open_size)
     }
 
     pub(super) fn is_open(&self) -> bool {
-        self.is_open
+        self.open_size > 0
     }
 
-    /// Opens the window for the rest of the connection.
+    fn is_fully_open(&self) -> bool {
+        self.open_size == usize::from(WINDOW_MAX)
+    }
+
+    /// Whether the client is silent and has not just flushed as a collector does, so that it may
+    /// never acknowledge again.
+    pub(super) fn seems_paused(&self) -> bool {
+        self.is_silent && !self.group.is_late_burst()
+    }
+
+    /// Opens the window fully for the rest of the connection.
     pub(super) fn keep_open(&mut self) {
         self.is_kept_open = true;
-        self.open();
+        self.open_size = WINDOW_MAX.into();
     }
 
     /// Whether [`Self::review`] would change nothing at any time, so that no clock need be read.
@@ -182,22 +196,20 @@ impl AdaptiveWindow {
             return false;
         }
 
-        self.is_open || (self.growth == 0 && in_flight < self.size())
+        self.is_fully_open() || (self.growth == 0 && in_flight < self.size())
     }
 
-    /// Returns the time at which the window opens unless an acknowledgement comes. `None` if the
-    /// window has room or is open.
-    pub(super) fn opens_at(&self) -> Option<Duration> {
-        if self.is_open {
+    /// Returns the time at which the window doubles unless an acknowledgement comes. `None` if the
+    /// window has room or is fully open.
+    pub(super) fn doubles_at(&self) -> Option<Duration> {
+        if self.is_fully_open() {
             return None;
         }
 
-        let is_handler = self.even_groups >= EVEN_GROUPS_MIN && self.group.is_one_by_one();
-        let wait = if is_handler {
+        let wait = if self.is_silent {
+            DOUBLING_INTERVAL
+        } else if self.even_groups > 0 && self.group.is_one_by_one() {
             HANDLER_WAIT
-        } else if self.group.is_late_burst() {
-            // From then on, the next burst would be late too, and would open the window.
-            LATE_BURST_WAIT
         } else {
             COLLECTOR_WAIT
         };
@@ -267,24 +279,29 @@ impl AdaptiveWindow {
     }
 
     fn restart_wait(&mut self, in_flight: usize, now: Duration) {
+        self.is_silent = false;
         self.full_since = (in_flight >= self.size()).then_some(now);
     }
 
     fn pass_time(&mut self, now: Duration) {
-        if self.opens_at().is_some_and(|at| now >= at) {
-            self.open();
-        }
-
         // The rate before a pause says nothing about the client's present speed.
         if now >= self.group.start + COLLECTOR_WAIT {
             self.growth = 0;
             self.rate = AckRate::default();
         }
+
+        if self.doubles_at().is_some_and(|at| now >= at) {
+            self.double();
+            self.is_silent = true;
+            self.full_since = None;
+        }
     }
 
-    fn open(&mut self) {
-        self.is_open = true;
-        self.even_groups = 0;
+    fn double(&mut self) {
+        if !self.is_open() {
+            self.even_groups = 0;
+        }
+        self.open_size = (2 * self.size()).min(WINDOW_MAX.into());
     }
 
     /// Opens or closes the window by whether acknowledgements come in bursts or evenly spaced.
@@ -292,11 +309,12 @@ impl AdaptiveWindow {
         if self.group.acks == 0 || now >= self.group.start + GROUP_SPAN {
             self.begin_group(now);
         }
+
+        let was_late_burst = self.group.is_late_burst();
         self.group.acks += count;
         self.group.left = left;
-
-        if self.group.is_late_burst() && self.group.follows_late_burst {
-            self.open();
+        if self.group.is_late_burst() && !was_late_burst {
+            self.double();
         }
     }
 
@@ -308,18 +326,16 @@ impl AdaptiveWindow {
             self.even_groups = 0;
         }
         if self.even_groups >= EVEN_GROUPS_MIN && !self.is_kept_open {
-            self.is_open = false;
+            self.open_size = 0;
         }
 
+        let has_waited = |since| now >= since + LATE_BURST_WAIT;
         self.group = AckGroup {
             start: now,
             acks: 0,
             left: 0,
             is_continuation: ended.acks > 0 && now < ended.start + 2 * GROUP_SPAN,
-            is_late: self
-                .full_since
-                .is_some_and(|since| now >= since + LATE_BURST_WAIT),
-            follows_late_burst: ended.is_late_burst(),
+            is_late: self.is_silent || self.full_since.is_some_and(has_waited),
         };
     }
 }

@@ -7,6 +7,9 @@ use super::*;
 const MIN: usize = WINDOW_MIN as usize;
 const MAX: usize = WINDOW_MAX as usize;
 
+/// A silence that opens a full window to its largest size.
+const OPENING_MS: u64 = 6600;
+
 /// A connection that sends as many waiting messages as its window allows, in steps of 1 ms.
 #[derive(Default)]
 struct Line {
@@ -100,7 +103,7 @@ fn a_small_device_gets_hundreds_of_messages_before_the_window_grows() {
 
 #[test]
 fn a_fast_client_gets_the_largest_window_soon() {
-    for (round_trip_ms, within_ms) in [(1, 50), (50, 1200), (300, 7000), (1000, 2100)] {
+    for (round_trip_ms, within_ms) in [(1, 50), (50, 1200), (300, 7000), (1000, 6100)] {
         let mut line = Line::with(usize::MAX);
         line.run(within_ms, behind_a_line(round_trip_ms));
 
@@ -147,10 +150,10 @@ fn the_window_shrinks_when_a_client_slows_down() {
 fn an_idle_window_returns_to_its_smallest_size_without_a_timer() {
     let mut line = Line::with(5000);
     line.run(100, behind_a_line(1));
-    assert_eq!((line.window.size(), line.window.opens_at()), (MAX, None));
+    assert_eq!((line.window.size(), line.window.doubles_at()), (MAX, None));
 
     line.run(2000, silent);
-    assert_eq!((line.window.size(), line.window.opens_at()), (MIN, None));
+    assert_eq!((line.window.size(), line.window.doubles_at()), (MIN, None));
     assert!(line.window.is_at_rest(0));
 }
 
@@ -163,15 +166,60 @@ fn only_a_full_window_opens() {
     assert_eq!(line.in_flight.len(), MIN);
 
     line.run(200, silent);
-    assert_eq!(line.in_flight.len(), MAX);
+    assert_eq!(line.in_flight.len(), 2 * MIN);
 }
 
-/// A timed flush during the first wait takes 20 messages, and must not begin the whole wait again.
+#[test]
+fn each_further_second_of_silence_doubles_the_window() {
+    let mut line = Line::with(usize::MAX);
+    line.run(600, silent);
+
+    for size in [40, 80, 160, 320, 640, MAX, MAX] {
+        line.run(1000, silent);
+        assert_eq!(line.in_flight.len(), size);
+    }
+    assert_eq!(line.window.doubles_at(), None);
+}
+
+#[test]
+fn a_slow_first_message_brings_a_handler_few_more() {
+    for (first_ms, most) in [(2000, 40), (3000, 80), (4000, 160)] {
+        let mut line = Line::with(900);
+        line.run(first_ms, silent);
+        line.run(120 * 900, every(120, 1));
+
+        assert_eq!(line.completed, 900);
+        assert!(line.most_in_flight <= most, "{first_ms} ms");
+    }
+}
+
+#[test]
+fn a_handler_that_pauses_at_every_message_does_not_open_its_window_fully() {
+    let mut line = Line::with(usize::MAX);
+    line.run(60_000, every(2000, 1));
+    assert!(line.most_in_flight <= 4 * MIN, "{}", line.most_in_flight);
+}
+
+#[test]
+fn a_silent_client_seems_paused_until_it_flushes() {
+    let mut line = Line::with(usize::MAX);
+    line.run(1000, behind_a_line(1));
+    assert!(!line.window.seems_paused());
+
+    line.run(2000, silent);
+    assert!(line.window.seems_paused());
+
+    line.run(1, |_| MAX);
+    line.run(2000, silent);
+    assert!(!line.window.seems_paused());
+}
+
+/// A timed flush while the window opens takes a few messages, and must not undo the opening.
 /// It also leaves the last batch incomplete, so only the next timed flush acknowledges that batch.
 #[test]
 fn a_collector_gets_its_backlog_in_time_at_every_phase_of_its_flushes() {
-    for (interval_ms, within_ms) in [(10_000, 2400), (2000, 2400), (1000, 2700)] {
-        for phase_ms in (0..interval_ms).step_by(10) {
+    for (interval_ms, within_ms) in [(10_000, 7500), (2000, 7500), (1000, 7500)] {
+        for phase_ms in (0..interval_ms).step_by(50) {
             let mut line = Line::with(5000);
             line.now_ms = phase_ms;
 
@@ -185,7 +233,7 @@ fn a_collector_gets_its_backlog_in_time_at_every_phase_of_its_flushes() {
 #[test]
 fn a_collector_waits_only_once_however_fast_its_batches_follow_each_other() {
     let mut line = Line::with(100_000);
-    line.run(15_000, collector(10_000));
+    line.run(20_000, collector(10_000));
     assert_eq!(line.waiting, 0);
 
     line.waiting = 5000;
@@ -194,10 +242,10 @@ fn a_collector_waits_only_once_however_fast_its_batches_follow_each_other() {
 }
 
 #[test]
-fn a_collector_loses_less_than_three_seconds() {
+fn a_collector_loses_less_than_nine_seconds() {
     for interval_ms in [1000, 1400, 2000, 10_000] {
         let mut line = Line::with(5000);
-        line.run(2950, collector(interval_ms));
+        line.run(8950, collector(interval_ms));
         assert!(line.completed > 4000, "{interval_ms} ms");
         assert_eq!(line.waiting, 0, "{interval_ms} ms");
     }
@@ -207,7 +255,7 @@ fn a_collector_loses_less_than_three_seconds() {
 fn a_collector_with_a_slow_output_keeps_its_open_window() {
     for (ms, batch) in [(300, 1000), (3000, 1000), (2000, 100)] {
         let mut line = Line::with(usize::MAX);
-        line.run(1600, silent);
+        line.run(OPENING_MS, silent);
 
         for _ in 0..60_000 {
             line.run(1, every(ms, batch));
@@ -225,7 +273,7 @@ fn a_collector_with_little_traffic_is_not_taken_for_a_handler() {
     }
 
     line.waiting = usize::MAX;
-    line.run(1600, silent);
+    line.run(OPENING_MS, silent);
     assert_eq!(line.in_flight.len(), MAX);
 }
 
@@ -233,11 +281,11 @@ fn a_collector_with_little_traffic_is_not_taken_for_a_handler() {
 fn evenly_spaced_acknowledgements_end_an_open_window() {
     for ms in [120, 3000] {
         let mut line = Line::with(usize::MAX);
-        line.run(1600, silent);
+        line.run(OPENING_MS, silent);
         line.run(10 * ms, every(ms, 1));
 
         let waiting = line.waiting;
-        line.run(900 * ms, every(ms, 1));
+        line.run(800 * ms, every(ms, 1));
         assert_eq!(line.waiting, waiting, "{ms} ms");
     }
 }
@@ -250,7 +298,7 @@ fn a_handler_may_pause_for_longer_than_a_new_client() {
     assert_eq!(line.most_in_flight, MIN);
 
     line.run(200, silent);
-    assert_eq!(line.in_flight.len(), MAX);
+    assert_eq!(line.in_flight.len(), 2 * MIN);
 }
 
 #[test]

@@ -244,7 +244,7 @@ impl SessionState {
             }
         }
 
-        let mut until = inbox.window_opens_at();
+        let mut until = inbox.window_doubles_at();
         if !inbox.is_caught_up() {
             match inbox.next_read(&image(), now(), gate, !is_held) {
                 Ok(job) => return self.read_chore(job),
