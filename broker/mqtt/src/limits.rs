@@ -24,10 +24,9 @@ pub(crate) const WAKEUP_WAIT: Duration = Duration::from_secs(2);
 /// shown that it reads the socket.
 pub(crate) const FIRST_BATCH_BYTES: usize = 16 << 10;
 
-/// Messages that may be in flight before a client's first acknowledgement, even if the node's budget
-/// for stalled sessions is used up. Any client may have as many while the node lacks memory.
-/// Mosquitto never has more than 20 by default.
-pub(crate) const UNACKNOWLEDGED_WINDOW_MIN: usize = 32;
+/// The messages that any client may have in flight, however little memory is free. Mosquitto never
+/// has more than 20 by default.
+pub(crate) const GUARANTEED_WINDOW: usize = 32;
 
 /// The estimated memory of a message in flight, in bytes. The payload is not kept.
 pub(crate) const FLIGHT_BYTES: usize = 256;

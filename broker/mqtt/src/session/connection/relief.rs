@@ -16,6 +16,7 @@ impl Connections {
             loop {
                 self.core.env.sleep_until_tick(RELIEF_INTERVAL).await;
                 self.retained.trim_cache();
+                self.sessions.budget.count_round();
                 if self.sessions.budget.needs_relief() {
                     self.relieve_sessions().await;
                 }

@@ -4,6 +4,9 @@
 //! session whose client can take a message still gets a few small ones, so nothing stops it. A
 //! large message waits in a *lane*, which it occupies until the client's socket has taken it.
 //! Clients that have shown that they read have a lane of their own.
+//!
+//! That last quarter is the *reserve* for in-flight windows. It has an account of its own, so the
+//! bytes that wait for one client never narrow the window of another.
 
 use std::sync::{
     Arc,
@@ -16,6 +19,10 @@ use mainstem_env::{Memory, MemoryKind, MemoryLease, MemoryShare, MemoryWait};
 use super::payloads::SharedPayloads;
 use crate::limits::{CATCH_UP_READ_BYTES, QUEUE_ENTRY_BYTES, SMALL_DELIVERY_BYTES};
 
+/// The rounds of relief after which the sessions have given back all that they can. The first round
+/// only finds out which of them are idle.
+const RELIEF_ROUNDS: usize = 2;
+
 /// The memory that all sessions of a node may hold for their clients.
 #[derive(Debug)]
 pub(crate) struct DeliveryBudget {
@@ -24,11 +31,16 @@ pub(crate) struct DeliveryBudget {
     /// The lanes of the clients that have not shown that they read, and of those that have. A lane
     /// only limits how much is in flight. The messages themselves are charged to `share`.
     lanes: [MemoryShare; 2],
-    /// The further cap on the memory of clients that do not read (`mqtt.max.stalled.bytes`).
+    /// The reserve, which counts the messages in flight beyond each client's minimum. Like a lane,
+    /// it is only a limit.
+    pub(super) windows: MemoryShare,
+    /// The further cap on the queues of clients that do not read (`mqtt.max.stalled.bytes`).
     stalled_max: usize,
     stalled: AtomicUsize,
     /// True if a session has begun to wait for memory since the last round of relief.
     has_starved: AtomicBool,
+    /// The number of consecutive rounds of relief that have found the share tight.
+    tight_rounds: AtomicUsize,
 }
 
 /// The bytes that a session may add to its queues at one moment.
@@ -82,9 +94,11 @@ impl DeliveryBudget {
             share: memory.share(MemoryKind::Delivery),
             payloads: SharedPayloads::default(),
             lanes: [lane(), lane()],
+            windows: Memory::new(memory.bytes_max() / 4).share(MemoryKind::Delivery),
             stalled_max,
             stalled: AtomicUsize::new(0),
             has_starved: AtomicBool::new(false),
+            tight_rounds: AtomicUsize::new(0),
         }
     }
 
@@ -98,6 +112,20 @@ impl DeliveryBudget {
         self.has_starved.swap(false, Ordering::SeqCst)
             || is_tight(&self.share)
             || self.lanes.iter().any(|lane| lane.used() > 0)
+    }
+
+    /// Notes that a round of relief begins.
+    pub(crate) fn count_round(&self) {
+        if is_tight(&self.share) {
+            self.tight_rounds.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.tight_rounds.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the share is tight although the sessions have given back what they can.
+    pub(super) fn stays_tight(&self) -> bool {
+        self.tight_rounds.load(Ordering::Relaxed) > RELIEF_ROUNDS && is_tight(&self.share)
     }
 
     pub(super) fn note_starved(&self) {

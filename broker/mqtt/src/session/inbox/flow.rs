@@ -3,8 +3,8 @@
 //!
 //! A session is *stalled* while the socket accepts nothing, and also while the window is closed and
 //! the client has not acknowledged anything on this connection. A further cap covers the queues of
-//! all stalled sessions, and the messages in flight to clients that have acknowledged none. A
-//! session that does not fit evicts its queued messages and reads them again later.
+//! all stalled sessions. A session that does not fit evicts its queued messages and reads them
+//! again later.
 
 use std::{cell::Cell, sync::Arc};
 
@@ -22,8 +22,8 @@ use super::{
 use crate::{
     delivery::Wakeup,
     limits::{
-        BATCH_BYTES_MAX, DELIVERY_FLOOR_BYTES, FIRST_BATCH_BYTES, FLIGHT_BYTES, QUEUE_ENTRY_BYTES,
-        READ_AHEAD_BYTES_MIN, SMALL_DELIVERY_BYTES, UNACKNOWLEDGED_WINDOW_MIN,
+        BATCH_BYTES_MAX, DELIVERY_FLOOR_BYTES, FIRST_BATCH_BYTES, FLIGHT_BYTES, GUARANTEED_WINDOW,
+        QUEUE_ENTRY_BYTES, READ_AHEAD_BYTES_MIN, SMALL_DELIVERY_BYTES,
     },
 };
 
@@ -44,6 +44,8 @@ pub(super) struct Flow {
     pub(super) budget: Option<Arc<DeliveryBudget>>,
     /// The memory that the session holds. `None` while the session has no connection.
     lease: Option<MemoryLease>,
+    /// The session's part of the reserve for windows. `None` while the session has no connection.
+    window_lease: Option<MemoryLease>,
     /// The bytes of the queued payloads that have a charge of their own, and are not in `lease`.
     shared_bytes: usize,
     /// The bytes that this session has charged under the cap on clients that do not read.
@@ -101,6 +103,21 @@ impl Flow {
         // Shared payloads reduce the session's room as much as if they were in its lease.
         let spare = |lease| spare_of(lease).saturating_sub(self.shared_bytes / 2);
         self.lease.as_ref().map_or(usize::MAX, spare)
+    }
+
+    /// Returns the memory that further messages in flight may take. They cannot be taken back, so
+    /// clients that `may_never_acknowledge` keep to the first half of the reserve.
+    fn window_room(&self, may_never_acknowledge: bool) -> usize {
+        let Some(lease) = &self.window_lease else {
+            return usize::MAX;
+        };
+
+        if may_never_acknowledge {
+            let reserve = lease.share();
+            (reserve.bytes_max() / 2).saturating_sub(reserve.used())
+        } else {
+            lease.room().max(self.spare())
+        }
     }
 
     pub(super) fn is_tight(&self) -> bool {
@@ -236,6 +253,7 @@ impl Inbox {
     pub(crate) fn set_budget(&mut self, budget: Arc<DeliveryBudget>) {
         self.flow.charge(0);
         self.flow.lease = Some(budget.share.lease());
+        self.flow.window_lease = Some(budget.windows.lease());
         self.flow.budget = Some(budget);
     }
 
@@ -254,12 +272,11 @@ impl Inbox {
     /// node's memory budget.
     pub(crate) fn ask(&mut self, mut window: usize) -> usize {
         self.release_resend_bytes();
-        let granted = UNACKNOWLEDGED_WINDOW_MIN.saturating_sub(self.inflight.len());
-        if !self.flow.has_acknowledged {
-            window = window.min(granted.max(self.flow.under_cap() / FLIGHT_BYTES));
-        }
 
-        let affordable = granted.max(self.flow.spare() / FLIGHT_BYTES);
+        let guaranteed = GUARANTEED_WINDOW.saturating_sub(self.inflight.len());
+        let may_never_acknowledge = !self.flow.has_acknowledged || self.pacing.seems_paused();
+        let room = self.flow.window_room(may_never_acknowledge);
+        let affordable = guaranteed.max(room / FLIGHT_BYTES);
         let unpaced = window.min(affordable);
         window = self.pacing.grant(window, self.inflight.len());
         self.flow.is_window_cut = window > affordable;
@@ -369,13 +386,15 @@ impl Inbox {
             }
             lease.set(streams - flow.shared_bytes + flights + flow.resend_bytes);
         }
-        let mut bytes = 0;
-        if self.flow.is_stalled {
-            bytes += self.queued_bytes();
+        if let Some(lease) = &mut flow.window_lease {
+            lease.set(flights.saturating_sub(GUARANTEED_WINDOW * FLIGHT_BYTES));
         }
-        if !self.flow.has_acknowledged {
-            bytes += flights;
-        }
+
+        let bytes = if self.flow.is_stalled {
+            self.queued_bytes()
+        } else {
+            0
+        };
         self.flow.charge(bytes);
     }
 }

@@ -13,7 +13,7 @@ use mainstem_env::{MemoryLease, MemoryWait};
 
 use super::{
     Inbox,
-    budget::{Allowance, spare_of},
+    budget::{Allowance, DeliveryBudget},
     stream::DeliveryStream,
 };
 use crate::limits::CATCH_UP_READ_BYTES;
@@ -55,8 +55,8 @@ impl Inbox {
         self.flow.excused_lag.is_some() || self.pacing.holdup.suspends_limits()
     }
 
-    /// Whether other sessions need the memory that this session's connection holds: no queue of the
-    /// node may grow, or the connection has a place in a full lane.
+    /// Whether other sessions need the memory that this session's connection holds: the share
+    /// stays tight, which slows every session down, or the connection has a place in a full lane.
     pub(crate) fn holds_needed_memory(&self) -> bool {
         if let Some(Reservation::Used(place)) = self.flow.reservation.as_deref()
             && place.share().is_pressed()
@@ -66,8 +66,8 @@ impl Inbox {
 
         self.flow
             .budget
-            .as_ref()
-            .is_some_and(|budget| spare_of(&budget.share.lease()) == 0)
+            .as_deref()
+            .is_some_and(DeliveryBudget::stays_tight)
     }
 
     /// Ends the effects of pressure that are over. Call this when the connection asks for messages,
