@@ -263,10 +263,9 @@ def test_a_message_above_the_limit_of_a_mainstem_topic_blocks_or_is_set_aside(br
     centre = make_broker("small-topic")
     Api(centre).post("/topics/create", name="sized", partitions=1, configs={"max.message.bytes": "2000"})
     cli.run("link", "add", "sized", "--url", url(centre), "--out", "sized/#")
-    publish_all(broker, "sized/a", ["small", "x" * 5000])
+    publish_all(broker, "sized/a", ["small", "x" * 5000, "behind it"])
     assert "message too large" in wait_blocked(broker, "sized")["last_error"]
 
-    publish_all(broker, "sized/a", ["behind it"])
     cli.run("link", "alter", "sized", *SET_ASIDE)
     wait_set_aside(broker, "sized", {"sized/a": 2})
     assert set(stored(centre, "sized")) == {"small"}

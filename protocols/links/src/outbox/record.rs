@@ -66,7 +66,7 @@ impl fmt::Display for Source {
 
 impl Body {
     /// The size of the content, which `max_bytes_per_second` limits.
-    pub(super) fn content_bytes(&self) -> usize {
+    pub(crate) fn content_bytes(&self) -> usize {
         match self {
             Self::Message(message) => {
                 message.queued_bytes() - mainstem_broker_mapping::QUEUED_OVERHEAD_BYTES

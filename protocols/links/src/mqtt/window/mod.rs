@@ -3,7 +3,10 @@
 //! The window stays full, so later messages of a topic are in flight when the remote rejects or
 //! discards a message. The failed message and all later ones of the topic are then resent, and are
 //! confirmed in order (I-LINK-6). A message that fails repeatedly is resent alone after a pause,
-//! while other topics continue. The first of a topic's set-aside messages also goes alone.
+//! while other topics continue. The first of a topic's set-aside messages also goes alone, and so does
+//! a message that may be too large for the remote.
+
+mod sizes;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -11,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use self::sizes::AcceptedSizes;
 use super::{
     lanes::{Kind, Lane, Lanes},
     throttle::Sample,
@@ -88,6 +92,7 @@ pub(super) struct Window<'a> {
     resting: BTreeSet<(Duration, u64)>,
     attempts: u64,
     answers: Answers,
+    sizes: AcceptedSizes,
 }
 
 impl Entry {
@@ -110,6 +115,7 @@ impl<'a> Window<'a> {
             resting: BTreeSet::new(),
             attempts: 0,
             answers: Answers::default(),
+            sizes: AcceptedSizes::default(),
         }
     }
 
@@ -184,8 +190,14 @@ impl<'a> Window<'a> {
         let number = self.attempts;
         entry.stage = Stage::Sent(lane, number);
         let record = entry.record.clone();
-        self.topics.get_mut(&*record.order_key())?.sent += 1;
+
+        let order = self.topics.get_mut(&*record.order_key())?;
+        order.sent += 1;
+        if self.sizes.is_untried(&record) {
+            order.blocker = Some(sequence);
+        }
         self.schedule(&record.order_key());
+
         Some((
             Attempt {
                 sequence,
@@ -209,6 +221,7 @@ impl<'a> Window<'a> {
             && let Stage::Sent(lane, _) = entry.stage
         {
             entry.stage = Stage::Accepted;
+            self.sizes.note(record);
             self.lanes.accept(lane, now);
             self.answers.accepted += 1;
             if lane == Lane::Link {
