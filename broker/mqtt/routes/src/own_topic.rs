@@ -58,7 +58,8 @@ impl Router {
             && self.access(own) != MqttAccess::None
     }
 
-    /// Moves `level` to the Kafka topic of its name, if that topic takes it. Returns whether it has.
+    /// Sends the future publishes of `level` to the Kafka topic of that name, if an operator has
+    /// created one that is open to MQTT. Returns whether the level has moved.
     async fn move_to_explicit_topic(&self, level: &str) -> Result<bool, PublishError> {
         let image = self.core.image();
         let own = image.topic(level);

@@ -46,8 +46,8 @@ pub(crate) struct InboundSetAside {
     ownership: Arc<Ownership>,
     counters: Counters,
     index: Mutex<Index>,
-    /// Whether `index` equals the store, which is unknown after a write that has failed or was
-    /// cancelled. Held by whoever stores inbound messages or changes the store.
+    /// False if `index` may differ from the store, because a write has failed or was cancelled.
+    /// A task holds this lock while it stores inbound messages or changes the store.
     is_index_current: tokio::sync::Mutex<bool>,
     /// Wakes the task that runs retries.
     retry_work: Notify,
