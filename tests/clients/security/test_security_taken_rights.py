@@ -16,6 +16,7 @@ LEVELS = (f"taken{number}" for number in itertools.count())
 OVERFLOW = "mqtt.messages"
 HELD_AT_7 = {"mainstem.feature.level.max": 7}
 SESSION_TAKEN_OVER = 0x8E
+TOPIC_AUTHORIZATION_FAILED = 29
 
 
 @pytest.fixture
@@ -35,6 +36,14 @@ def deny_topic(node, user, topic):
     return node.cli("acl", "add", "--principal", f"User:{user}", "--deny", "read,write", "--topic", topic).stdout
 
 
+def fetch_errors(site, user):
+    """The error codes of a Kafka Fetch from the overflow topic."""
+    topics = [{"topic": OVERFLOW, "partitions": [{"partition": 0, "fetch_offset": 0, "partition_max_bytes": 1000}]}]
+    with KafkaLogin(site.node, user, site.passwords[user]) as connection:
+        response = connection.call("Fetch v4", replica_id=-1, max_bytes=1000, topics=topics)
+    return {partition["error_code"] for partition in response["responses"][0]["partitions"]}
+
+
 def set_access(node, topic, access):
     node.cli("topic", "alter", topic, f"mqtt.access={access}")
 
@@ -47,11 +56,13 @@ def test_a_topic_deny_covers_its_level_in_the_overflow_topic(site):
     node, secret, public = site.node, f"_{site.level}-secret", f"_{site.level}-public"
     user = site.user("reader", "read,write", "#")
     node.allow(f"User:{user}", "read,write", "--topic", OVERFLOW)
+    node.allow(f"User:{user}", "describe", "--cluster")
     admin = site.connect()
     for level in (secret, public):
         admin.store(f"{level}/kept", retain=True)
     api = Api(node, basic(user, site.passwords[user]))
     assert api.get_status("/records", topic=OVERFLOW) == 200
+    assert fetch_errors(site, user) == {0}
 
     assert f"closes whole topics to User:{user}: {OVERFLOW}" in deny_topic(node, user, secret)
 
@@ -68,7 +79,7 @@ def test_a_topic_deny_covers_its_level_in_the_overflow_topic(site):
     assert api.get_status("/records", topic=OVERFLOW) == 403
     shown = json.dumps(api.get("/records", filter="+/live"))
     assert public in shown and secret not in shown
-    assert not is_allowed(node, user, "read", "topic", OVERFLOW)
+    assert fetch_errors(site, user) == {TOPIC_AUTHORIZATION_FAILED}
     assert not is_allowed(node, user, "write", "topic", OVERFLOW)
 
 
@@ -133,7 +144,6 @@ def test_the_denies_of_its_roles_stay_with_a_removed_name_until_it_is_added_agai
     assert granted_by_certificate(node, name) == [True, False]
 
 
-@pytest.mark.long
 def test_the_denies_of_a_removed_name_outlast_a_restart_and_a_restore(make_secured, tmp_path):
     source, file = make_secured("removed-source"), tmp_path / "removed.backup"
     add_held_device(source, "pump")
@@ -141,7 +151,7 @@ def test_the_denies_of_a_removed_name_outlast_a_restart_and_a_restore(make_secur
     source.kill()
     source.start()
     assert granted_by_certificate(source, "pump") == [False, False]
-    assert " users=0 " in source.cli("backup", file).stdout
+    assert " users=0 " in source.cli("backup", file, "--without-records").stdout
     source.stop()
 
     target = make_secured("removed-target")
@@ -249,9 +259,9 @@ def test_a_name_that_a_session_or_a_connection_has_is_no_slip(site):
     api.post("/bans/add", kind="client", value=offline)
     api.post("/bans/remove", kind="client", value=offline)
 
-    with closing(KafkaLogin(node, ADMIN, node.admin_password)) as connection:
+    with KafkaLogin(node, ADMIN, node.admin_password) as connection:
         connection.client_id = of_kafka
-        connection.call("ApiVersions")
+        connection.call("ApiVersions v0")
         api.post("/bans/add", kind="client", value=of_kafka)
 
     tls = node.tls_context(node.authority.issue(f"CN={certified}"))
