@@ -12,6 +12,7 @@ const REASONS = new Map([
   ["taken_over", "Another connection took the client id"],
   ["kicked", "An operator kicked it"],
   ["user_removed", "Its user was removed"],
+  ["password_changed", "Its password was changed"],
   ["banned", "It was banned"],
   ["certificate_revoked", "Its certificate was revoked"],
   ["token_expired", "Its token expired"],

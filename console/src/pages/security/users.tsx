@@ -79,7 +79,7 @@ function Edit({ user: { name, roles } }: { user: { name: string; roles: string[]
         <Input label="Roles" name="roles" initial={roles.join(", ")} hint="Separated by commas." />
       </Change>
       <Change label="Password" title="Change password" submit="Change" kind="small" run={setPassword}>
-        <p>The present password of {user} stops working, so every device that has it needs the new one.</p>
+        <p>The present password of {user} stops working, and the connections that used it close.</p>
         <NewPassword />
       </Change>
     </>
