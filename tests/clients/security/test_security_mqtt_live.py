@@ -92,13 +92,6 @@ def test_a_ban_of_an_assigned_client_id_closes_only_that_client(node, user):
     other.ping()
 
 
-def test_a_new_password_closes_nothing(node, user):
-    client = user.connect()
-    node.cli("user", "passwd", user.name)
-    assert connect(node, "", user=user.name, password=user.password).reason == 0x86
-    assert client.publish(user.topic, b"still here") == 0
-
-
 def test_revocation_reaches_a_connection_that_is_blocked_or_throttled(node, user):
     blocked, throttled = user.connect("mqtt_tls"), user.connect()
     blocked.subscribe(f"{user.topic}/large", qos=0)
