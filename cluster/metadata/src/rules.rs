@@ -113,6 +113,8 @@ rules! {
     ROLL_AWAITS_HW = R28Watermark,
     /// A planned seal needs an ISR that is large enough.
     ROLL_NEEDS_MIN_INSYNC = R28Min,
+    /// A planned seal freezes the segment only after a majority of the voters has answered.
+    ROLL_NEEDS_QUORUM = R28Quorum,
     /// A planned seal is applied only at its version.
     ROLL_AT_VERSION = R29,
     /// A leader stays frozen while the outcome is unknown.
@@ -131,6 +133,10 @@ rules! {
     LOST_ONLY_IF_FENCED = R38,
     /// A segment leaves the brokers only after its upload is committed.
     DROP_ONLY_IF_TIERED = R40,
+    /// An election waits for the voters to store their votes.
+    ELECTION_AWAITS_DISKS = R52,
+    /// A leader's heartbeats go on while it writes to a slow disk.
+    HEARTBEATS_OUTLAST_WRITES = R53,
 }
 
 #[cfg(debug_assertions)]
@@ -139,7 +145,7 @@ mod choice {
 
     use super::Rule;
 
-    const _: () = assert!((Rule::DROP_ONLY_IF_TIERED as u8) < u64::BITS as u8);
+    const _: () = assert!((Rule::HEARTBEATS_OUTLAST_WRITES as u8) < u64::BITS as u8);
 
     thread_local! {
         static OFF: Cell<u64> = const { Cell::new(0) };

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use mainstem_env::next_tick;
 use openraft::{ServerState, error::Fatal, raft::VoteRequest, storage::RaftLogStorage};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -10,13 +11,13 @@ use tokio::sync::mpsc;
 use super::{
     LogId, Metrics, NodeId, RaftLog, StorageResult, Vote,
     election::{PRE_VOTE_TTL, would_vote},
-    heartbeat::{HeartbeatSchedule, YIELD_FOR},
+    heartbeat::{self, YIELD_FOR},
     network::broker,
     node::is_sole_voter,
     trimming::Trimming,
     wire::Kind,
 };
-use crate::quorum::Leadership;
+use crate::{Rule, quorum::Leadership};
 
 /// The interval at which the loop checks its timers while this node neither leads nor hears a
 /// leader.
@@ -36,9 +37,17 @@ pub(super) struct PreVote {
 impl RaftLog {
     /// Runs until Raft stops.
     pub(super) async fn drive(self: Arc<Self>) {
+        tokio::select! {
+            biased;
+            () = Box::pin(self.follow_raft()) => {}
+            () = Box::pin(self.send_heartbeats()) => {}
+        }
+    }
+
+    /// Acts on each change of Raft's state, and seeks votes while no leader is heard.
+    async fn follow_raft(&self) {
         let mut metrics = self.raft.metrics();
         let mut membership = None;
-        let mut pacemaker = HeartbeatSchedule::default();
         let mut trimming = Trimming::default();
 
         loop {
@@ -63,7 +72,6 @@ impl RaftLog {
             }
 
             self.publish_leadership(self.leadership_of(&now));
-            self.beat(&now, &mut pacemaker).await;
             self.trim(&now, &mut trimming).await;
             if may_seek_votes(&now, self.node) {
                 self.seek_votes(&now).await;
@@ -79,19 +87,16 @@ impl RaftLog {
                 }
             } else {
                 // The loop continues after a change and after a timeout alike.
-                let _ = self
-                    .env
-                    .timeout(self.pause(&now, &pacemaker), changed)
-                    .await;
+                let _ = self.env.timeout(self.pause(&now), changed).await;
             }
         }
     }
 
     /// Returns the time for which the loop has nothing to do, unless Raft's metrics change.
-    fn pause(&self, metrics: &Metrics, pacemaker: &HeartbeatSchedule) -> Duration {
+    fn pause(&self, metrics: &Metrics) -> Duration {
         let now = self.env.now();
         if metrics.state == ServerState::Leader {
-            return pacemaker.next().saturating_sub(now);
+            return next_tick(now, heartbeat::INTERVAL).saturating_sub(now);
         }
         let follows = metrics.current_leader.is_some_and(|id| id != self.node);
         let election = self.election.lock();
@@ -154,6 +159,9 @@ impl RaftLog {
         if self.env.now() < lease_end + YIELD_FOR && self.should_yield(metrics) {
             return;
         }
+        if self.waits_for_disk() {
+            return;
+        }
 
         let voters = metrics.membership_config.membership().get_joint_config();
         if self.election.lock().is_due(self.env.now()) {
@@ -201,8 +209,27 @@ impl RaftLog {
     }
 
     fn would_win(&self, voters: &[BTreeSet<NodeId>]) -> bool {
+        if self.waits_for_disk() {
+            return false;
+        }
+
         let election = self.election.lock();
         election.would_win(self.node, voters, self.env.now())
+    }
+
+    /// Returns whether Raft is writing, and otherwise lets the election timer run from the end of
+    /// the last write.
+    fn waits_for_disk(&self) -> bool {
+        if !Rule::ELECTION_AWAITS_DISKS.holds() {
+            return false;
+        }
+
+        let activity = self.log.activity();
+        if !activity.is_writing {
+            let random = self.env.random_u64();
+            self.election.lock().wrote(activity.ended_at, random);
+        }
+        activity.is_writing
     }
 
     /// Sends a pre-vote to all voters, and waits for a majority or for [`ROUND_MAX`].
@@ -254,8 +281,9 @@ impl RaftLog {
         if !is_backed || self.is_heard(&metrics) || self.election.lock().hears(self.env.now()) {
             return false;
         }
+
         let ours = self.last_log_id().await;
-        let grants = ours.is_ok_and(|ours| would_vote(last, ours));
+        let grants = ours.is_ok_and(|ours| would_vote(last, ours)) && !self.waits_for_disk();
         if grants {
             // Two simultaneous candidates would split the votes.
             let random = self.env.random_u64();
@@ -289,7 +317,7 @@ fn may_seek_votes(metrics: &Metrics, node: NodeId) -> bool {
 }
 
 /// Returns whether this node is the only member, counting learners too.
-fn is_alone(metrics: &Metrics, node: NodeId) -> bool {
+pub(super) fn is_alone(metrics: &Metrics, node: NodeId) -> bool {
     metrics
         .membership_config
         .nodes()

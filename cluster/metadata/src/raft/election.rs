@@ -4,6 +4,9 @@
 //! depose a healthy leader. Therefore openraft's own elections are off. A node first asks the other
 //! voters whether they would grant a vote, which changes nothing on either side. A voter declines
 //! while it hears a leader, or if the candidate's log is behind its own.
+//!
+//! An election takes as long as the disks need for its votes. A node that is writing therefore
+//! neither seeks nor grants pre-votes, and its timer runs from the end of its last write.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,6 +23,8 @@ pub(super) const RAFT_LEASE_MS: u64 = 400;
 /// The time for which a pre-vote response is valid, counted from the request. Also the timeout of
 /// the request.
 pub(super) const PRE_VOTE_TTL: Duration = Duration::from_millis(1000);
+/// The timeout of a vote, which the voter may store only after two other writes.
+pub(super) const VOTE_MAX: Duration = Duration::from_secs(5);
 /// The random part of the time until votes are sought.
 const SPREAD_MS: u64 = 300;
 
@@ -69,6 +74,13 @@ impl Election {
         let due = self.due;
         self.elects(now, random);
         self.due = self.due.max(due);
+    }
+
+    /// Records a write that lasted until `until`. Without a leader, that was the write of a vote.
+    pub(super) fn wrote(&mut self, until: Duration, random: u64) {
+        if until > self.void {
+            self.voted(until, random);
+        }
     }
 
     /// Records that Raft has begun an election, which uses up all pre-votes, including responses in
@@ -203,6 +215,22 @@ mod tests {
         let mut election = Election::new(ms(0), 299);
         election.voted(ms(1), 0);
         assert!(!election.is_due(ms(798)), "a vote does not hasten anything");
+    }
+
+    #[test]
+    fn the_wait_after_a_vote_runs_from_the_end_of_its_write() {
+        let voters = [BTreeSet::from([1, 2, 3])];
+        let mut election = Election::new(ms(0), 0);
+        election.elects(ms(500), 0);
+        election.granted(2, ms(1400));
+
+        election.wrote(ms(1500), 0);
+        assert!(!election.would_win(1, &voters, ms(1500)));
+        assert!(!election.is_due(ms(1749)) && election.is_due(ms(1750)));
+
+        election.granted(2, ms(1750));
+        election.wrote(ms(1500), 299);
+        assert!(election.would_win(1, &voters, ms(1751)), "it counts once");
     }
 
     #[test]

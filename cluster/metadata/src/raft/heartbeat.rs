@@ -3,17 +3,19 @@
 //! openraft's own heartbeats are appends, and a node gets the next one only after answering the
 //! previous one. On a slow link, or while a follower waits for its disk, the gaps exceed the
 //! election timeout. So the leader sends separate heartbeats, regardless of earlier ones. Two
-//! conditions stop the heartbeats, so that a useless leader is replaced as quickly as a dead one:
+//! conditions stop the heartbeats, so that a useless leader is replaced:
 //!
-//! - Each heartbeat passes through Raft's own loop, so none is sent while that loop is blocked, as
-//!   by a stalled disk.
-//! - A majority must be answering Raft, unless the leadership has only just begun. So a leader
-//!   whose appends fail goes silent.
+//! - Raft's own loop has not moved for [`STALL_MAX`], as on a stalled disk.
+//! - No majority answers ([`RaftLog::is_heard`]), unless the leadership has only just begun. So a
+//!   leader whose appends fail goes silent.
+//!
+//! The heartbeats begin as soon as the election is won, since the winner writes twice before it
+//! sends its first append.
 //!
 //! A leader that is sidelined also pauses its heartbeats, so that another voter is elected.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -27,18 +29,27 @@ use parking_lot::Mutex;
 
 use super::{
     Metrics, NodeId, RaftLog, Vote,
-    election::LEASE_MS,
+    driver::is_alone,
+    election::{LEASE_MS, is_majority},
     network::{QuorumConnections, broker},
-    node::{QUORUM_SILENCE_MS_MAX, is_sole_voter},
+    node::is_sole_voter,
     wire::Kind,
 };
-use crate::quorum::QuorumContact;
+use crate::{Rule, quorum::QuorumContact};
 
 /// The interval between two heartbeats. More frequent heartbeats would only delay the detection of
 /// a dead leader, whose last heartbeat would be more recent.
-const INTERVAL: Duration = Duration::from_millis(125);
+pub(super) const INTERVAL: Duration = Duration::from_millis(125);
+/// The time for which Raft's loop may wait for the disk before the heartbeats stop. A write takes
+/// two syncs, so this allows syncs of 500 ms and some more.
+const STALL_MAX: Duration = Duration::from_millis(1500);
+/// The time without any answer from a majority after which a leader accepts no proposals.
+const SILENCE_MAX: Duration = Duration::from_millis(2 * LEASE_MS);
+/// The time that a majority which answers heartbeats gets to answer an append. On a busy quorum,
+/// four writes can pass from the sending of one append until the leader sees the answer to the next.
+const APPEND_SILENCE_MAX: Duration = Duration::from_secs(6);
 /// The period at the start of a leadership during which heartbeats need no answering majority.
-const BEGINS_MAX: Duration = Duration::from_millis(QUORUM_SILENCE_MS_MAX);
+const BEGINS_MAX: Duration = APPEND_SILENCE_MAX;
 /// The timeout of a heartbeat, which bounds the number of heartbeats in flight.
 const ANSWER_MAX: Duration = Duration::from_millis(LEASE_MS);
 /// The time that a sidelined voter gives the other voters to elect one of themselves.
@@ -49,14 +60,19 @@ const YIELD_EVERY: Duration = Duration::from_secs(30);
 /// The times at which each member last answered a heartbeat.
 pub(super) type Contacts = Arc<Mutex<BTreeMap<NodeId, QuorumContact>>>;
 
+/// The same times for the voters, by the monotonic clock.
+pub(super) type VoterAnswers = Arc<Mutex<BTreeMap<NodeId, Duration>>>;
+
 /// The heartbeat schedule of one node's loop.
 #[derive(Debug, Default)]
-pub(super) struct HeartbeatSchedule {
+struct HeartbeatSchedule {
     /// The term that this node leads, and the time at which the leadership began.
     leads: Option<(u64, Duration)>,
     next: Duration,
     /// True while a heartbeat is in Raft's queue.
     queued: Arc<AtomicBool>,
+    /// The time at which the last heartbeat entered that queue.
+    queued_at: Duration,
     /// The time at which this node last began to pause its heartbeats, because it is sidelined.
     yielded: Option<Duration>,
 }
@@ -64,20 +80,12 @@ pub(super) struct HeartbeatSchedule {
 // === impl HeartbeatSchedule ===
 
 impl HeartbeatSchedule {
-    /// Records the term that this node leads, if any, and returns whether the leadership has only
-    /// just begun.
-    fn leads(&mut self, term: Option<u64>, now: Duration) -> bool {
-        self.leads = term.map(|term| match self.leads {
-            Some((known, since)) if known == term => (term, since),
-            _ => (term, now),
-        });
-        self.leads
-            .is_some_and(|(_, since)| now < since + BEGINS_MAX)
-    }
-
-    /// Returns the time at which a leader's next heartbeat is due.
-    pub(super) fn next(&self) -> Duration {
-        self.next
+    /// Records the term that this node leads, and returns whether the leadership has only just
+    /// begun.
+    fn leads(&mut self, term: u64, now: Duration) -> bool {
+        self.leads.take_if(|(known, _)| *known != term);
+        let (_, since) = self.leads.get_or_insert((term, now));
+        now < *since + BEGINS_MAX
     }
 
     /// Returns whether a sidelined leader is to pause its heartbeats at present.
@@ -98,33 +106,108 @@ impl HeartbeatSchedule {
 // === impl RaftLog ===
 
 impl RaftLog {
-    /// Sends heartbeats if this node leads and they are due.
-    pub(super) async fn beat(&self, metrics: &Metrics, pacemaker: &mut HeartbeatSchedule) {
+    /// Sends heartbeats whenever this node leads others. Runs until Raft stops.
+    pub(super) async fn send_heartbeats(&self) {
+        let mut metrics_watch = self.raft.metrics();
+        let mut votes = self.log.votes();
+        let mut pacemaker = HeartbeatSchedule::default();
+
+        loop {
+            let vote = *votes.borrow_and_update();
+            let leading = {
+                let metrics = metrics_watch.borrow_and_update();
+                vote.filter(|vote| self.leads_others(vote, &metrics))
+                    .map(|vote| (vote, metrics.clone()))
+            };
+
+            if let Some((vote, metrics)) = leading {
+                self.beat(vote, &metrics, &mut pacemaker).await;
+                let pause = pacemaker.next.saturating_sub(self.env.now());
+                self.env.sleep(pause).await;
+                continue;
+            }
+
+            let changed = tokio::select! {
+                biased;
+                changed = votes.changed() => changed,
+                changed = metrics_watch.changed() => changed,
+            };
+            if changed.is_err() {
+                // `drive` ends when it has published the end of the leadership.
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    /// Returns whether this node has won `vote`, which may be newer than the metrics, and is not the
+    /// only member.
+    fn leads_others(&self, vote: &Vote, metrics: &Metrics) -> bool {
+        let has_won = vote.committed && vote.leader_id.node_id == self.node;
+        let has_stepped_down = metrics.vote == *vote && metrics.state != ServerState::Leader;
+        has_won && !has_stepped_down && !is_alone(metrics, self.node)
+    }
+
+    /// Sends heartbeats if they are due, and if this leader is of use.
+    async fn beat(&self, vote: Vote, metrics: &Metrics, pacemaker: &mut HeartbeatSchedule) {
         let now = self.env.now();
-        let leads = metrics.state == ServerState::Leader;
-        let begins = pacemaker.leads(leads.then_some(metrics.current_term), now);
-        if !leads
-            || !pacemaker.is_due(now)
-            || (self.should_yield(metrics) && pacemaker.yields(now))
-            || pacemaker.queued.swap(true, Ordering::AcqRel)
-        {
+        let is_new = pacemaker.leads(vote.leader_id.term, now);
+        if !pacemaker.is_due(now) || (self.should_yield(metrics) && pacemaker.yields(now)) {
             return;
         }
 
-        // Raft's own heartbeat shows whether a majority answers, and carries the commit index.
-        if let Err(error) = self.raft.heartbeat().await {
-            tracing::debug!(%error, "raft has stopped");
+        if !pacemaker.queued.swap(true, Ordering::AcqRel) {
+            pacemaker.queued_at = now;
+            // Raft's own heartbeat shows whether a majority answers, and carries the commit index.
+            if let Err(error) = self.raft.heartbeat().await {
+                tracing::debug!(%error, "raft has stopped");
+            }
+            let queued = Arc::clone(&pacemaker.queued);
+            self.raft
+                .in_loop(move || queued.store(false, Ordering::Release));
         }
 
-        let useful = begins || self.is_heard(metrics);
-        let beats = useful.then(|| self.beats(metrics));
-        let queued = Arc::clone(&pacemaker.queued);
-        self.raft.in_loop(move || {
-            queued.store(false, Ordering::Release);
-            if let Some(send) = beats {
-                send();
-            }
-        });
+        let moved_at = pacemaker.queued_at.max(self.log.activity().ended_at);
+        let stall_max = if Rule::HEARTBEATS_OUTLAST_WRITES.holds() {
+            STALL_MAX
+        } else {
+            Duration::ZERO
+        };
+        let is_stalled = now > moved_at + stall_max;
+        let begins = is_new && metrics.millis_since_quorum_ack.is_none();
+        if !is_stalled && (begins || self.is_heard(metrics)) {
+            self.send_to_all(vote, metrics);
+        }
+    }
+
+    /// Returns whether this node leads and a majority has answered recently. The answer to an append
+    /// waits for the disks, so it may take longer as long as the heartbeats are answered.
+    pub(super) fn is_heard(&self, metrics: &Metrics) -> bool {
+        if metrics.state != ServerState::Leader {
+            return false;
+        }
+        if is_sole_voter(metrics, self.node) {
+            return true;
+        }
+
+        let Some(silence) = metrics.millis_since_quorum_ack.map(Duration::from_millis) else {
+            return false;
+        };
+        silence < SILENCE_MAX
+            || (silence < APPEND_SILENCE_MAX && self.majority_answers_heartbeats(metrics))
+    }
+
+    fn majority_answers_heartbeats(&self, metrics: &Metrics) -> bool {
+        let now = self.env.now();
+        let answering: BTreeSet<NodeId> = self
+            .voter_answers
+            .lock()
+            .iter()
+            .filter(|(_, answered_at)| now < **answered_at + SILENCE_MAX)
+            .map(|(id, _)| *id)
+            .chain([self.node])
+            .collect();
+        let voters = metrics.membership_config.membership().get_joint_config();
+        is_majority(voters, &answering)
     }
 
     /// Returns whether this node is sidelined, and another voter could lead instead.
@@ -133,37 +216,35 @@ impl RaftLog {
         image.sidelined(broker(self.node)).is_some() && !is_sole_voter(metrics, self.node)
     }
 
-    /// Returns a closure that sends one heartbeat to every other member.
-    fn beats(&self, metrics: &Metrics) -> impl FnOnce() + Send + 'static {
-        let nodes = metrics.membership_config.nodes();
-        let others = nodes.map(|(id, _)| *id).filter(|id| *id != self.node);
-        let is_caught_up = |id: NodeId| {
-            let matched = metrics.replication.as_ref().and_then(|all| all.get(&id));
-            matched.is_some_and(|matched| *matched >= metrics.last_applied)
-        };
-        let others: Vec<(NodeId, bool)> = others.map(|id| (id, is_caught_up(id))).collect();
+    /// Sends one heartbeat to every other member.
+    fn send_to_all(&self, vote: Vote, metrics: &Metrics) {
+        let membership = &metrics.membership_config;
+        let members = membership.nodes().map(|(id, _)| *id);
+        for other in members.filter(|id| *id != self.node) {
+            let matched = metrics.replication.as_ref().and_then(|all| all.get(&other));
+            let is_caught_up = matched.is_some_and(|matched| *matched >= metrics.last_applied);
+            let is_voter = membership.voter_ids().any(|id| id == other);
 
-        let contacts = Arc::clone(&self.contacts);
-        let env = self.env.clone();
-        let links = self.links.clone();
-        let vote = metrics.vote;
-        move || {
-            for (other, is_caught_up) in others {
-                let sent = send(links.clone(), other, vote);
-                let clock = env.clone();
-                let contacts = Arc::clone(&contacts);
-                env.spawn("metadata-heartbeat", async move {
-                    if sent.await {
-                        let now = Some(clock.wall_ms());
-                        let mut contacts = contacts.lock();
-                        let contact = contacts.entry(other).or_default();
-                        contact.answered_ms = now;
-                        if is_caught_up {
-                            contact.caught_up_ms = now;
-                        }
-                    }
-                });
-            }
+            let sent = send(self.links.clone(), other, vote);
+            let env = self.env.clone();
+            let contacts = Arc::clone(&self.contacts);
+            let voter_answers = Arc::clone(&self.voter_answers);
+            self.env.spawn("metadata-heartbeat", async move {
+                if !sent.await {
+                    return;
+                }
+                if is_voter {
+                    voter_answers.lock().insert(other, env.now());
+                }
+
+                let now = Some(env.wall_ms());
+                let mut contacts = contacts.lock();
+                let contact = contacts.entry(other).or_default();
+                contact.answered_ms = now;
+                if is_caught_up {
+                    contact.caught_up_ms = now;
+                }
+            });
         }
     }
 }
@@ -189,13 +270,10 @@ mod tests {
     #[test]
     fn a_leader_has_begun_only_just_now_until_a_majority_should_have_answered_in_its_term() {
         let mut pacemaker = HeartbeatSchedule::default();
-        assert!(!pacemaker.leads(None, ms(0)));
-        assert!(pacemaker.leads(Some(3), ms(100)));
-        assert!(pacemaker.leads(Some(3), ms(99) + BEGINS_MAX));
-        assert!(!pacemaker.leads(Some(3), ms(100) + BEGINS_MAX));
-        assert!(pacemaker.leads(Some(5), ms(200) + BEGINS_MAX));
-        assert!(!pacemaker.leads(None, ms(210) + BEGINS_MAX));
-        assert!(pacemaker.leads(Some(5), ms(220) + BEGINS_MAX));
+        assert!(pacemaker.leads(3, ms(100)));
+        assert!(pacemaker.leads(3, ms(99) + BEGINS_MAX));
+        assert!(!pacemaker.leads(3, ms(100) + BEGINS_MAX));
+        assert!(pacemaker.leads(5, ms(200) + BEGINS_MAX));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use mainstem_env::Env;
@@ -27,7 +28,7 @@ use crate::{
 };
 
 /// The number of bytes of entries after which one read for replication ends. An append that is not
-/// answered within a second is resent unchanged, and a new leader begins in the middle of its log.
+/// answered in time is resent unchanged, and a new leader begins in the middle of its log.
 /// With large appends, a busy node or a slow link would therefore make every leader resign before
 /// its first commit.
 const READ_BYTES_MAX: usize = 64 * 1024;
@@ -40,6 +41,9 @@ pub(crate) struct LogStore {
     /// Index of the last entry known to be committed, for health.
     committed: Arc<AtomicU64>,
     writes: Arc<WriteCounts>,
+    activity: Arc<Mutex<WriteActivity>>,
+    /// The last vote whose write has begun. Raft's metrics show a vote only several writes later.
+    vote: watch::Sender<Option<Vote>>,
     sizes: Arc<Mutex<LogSizes>>,
     /// The last entry of the stored snapshot.
     snapshot_covers: watch::Receiver<Option<LogId>>,
@@ -50,6 +54,14 @@ pub(crate) struct LogStore {
 struct WriteCounts {
     begun: AtomicU64,
     ended: AtomicU64,
+}
+
+/// The state of Raft's writes. Raft's loop makes one at a time, and does nothing else meanwhile.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct WriteActivity {
+    pub(super) is_writing: bool,
+    /// The time at which the last write returned.
+    pub(super) ended_at: Duration,
 }
 
 // === impl LogStore ===
@@ -66,6 +78,8 @@ impl LogStore {
             store,
             committed,
             writes: Arc::default(),
+            activity: Arc::default(),
+            vote: watch::Sender::new(None),
             sizes: Arc::default(),
             snapshot_covers,
         }
@@ -84,6 +98,15 @@ impl LogStore {
 
     pub(super) fn writes_ended(&self) -> u64 {
         self.writes.ended.load(Ordering::Relaxed) + self.store.failed_reopenings()
+    }
+
+    pub(super) fn activity(&self) -> WriteActivity {
+        *self.activity.lock()
+    }
+
+    /// Returns a watch on the last vote whose write has begun since the start.
+    pub(super) fn votes(&self) -> watch::Receiver<Option<Vote>> {
+        self.vote.subscribe()
     }
 
     /// Keeps openraft from resuming a term that `node` has led, and returns whether the node has
@@ -112,10 +135,12 @@ impl LogStore {
         work: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,
     ) -> StorageResult<T> {
         // Reads are served from memory while the disk is stalled, so they do not count.
-        let count = u64::from(matches!(
-            doing,
-            StoreOperation::WriteLog | StoreOperation::WriteVote
-        ));
+        let is_write = matches!(doing, StoreOperation::WriteLog | StoreOperation::WriteVote);
+        if is_write {
+            self.activity.lock().is_writing = true;
+        }
+
+        let count = u64::from(is_write);
         let writes = Arc::clone(&self.writes);
         let done = on_store(&self.env, &self.store, move |store| {
             writes.begun.fetch_add(count, Ordering::Relaxed);
@@ -124,6 +149,13 @@ impl LogStore {
             result
         });
         let done = done.await;
+
+        if is_write {
+            *self.activity.lock() = WriteActivity {
+                is_writing: false,
+                ended_at: self.env.now(),
+            };
+        }
         done.map_err(|error| doing.failed(error))
     }
 
@@ -186,6 +218,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> StorageResult<()> {
+        self.vote.send_replace(Some(*vote));
         let vote =
             to_bytes("vote", vote).map_err(|error| StoreOperation::WriteVote.failed(error))?;
         self.on_store(StoreOperation::WriteVote, move |store| {

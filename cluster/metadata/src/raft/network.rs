@@ -22,10 +22,14 @@ use serde::{
 
 use super::{
     NodeId, QuorumNode, SnapshotMeta, Types, Vote,
+    election::VOTE_MAX,
     runtime::{EnvInstant, EnvRuntime, lift_timeout},
     wire::{self, Kind, WireError},
 };
-use crate::transport::{CallError, Transport};
+use crate::{
+    Rule,
+    transport::{CallError, Transport},
+};
 
 /// The timeout of a snapshot chunk, which the receiver writes to disk.
 pub(super) const SNAPSHOT_CHUNK_MS: u64 = 10_000;
@@ -298,7 +302,14 @@ impl RaftNetwork<Types> for RaftClient {
         request: VoteRequest<NodeId>,
         option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, RpcError> {
-        let limit = option.hard_ttl();
+        // openraft's timeout is its lease, which is shorter than a slow disk's write.
+        let limit = if Rule::ELECTION_AWAITS_DISKS.holds() {
+            lift_timeout();
+            VOTE_MAX
+        } else {
+            option.hard_ttl()
+        };
+
         let sent = self.links.call(self.target, Kind::Vote, &request, limit);
         let vote = |answer: &VoteResponse<NodeId>| Some(answer.vote);
         match checked(sent.await, &request.vote, vote) {

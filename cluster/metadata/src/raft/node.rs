@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::join;
 use mainstem_env::{BoxFuture, Env};
 use mainstem_record::BrokerId;
 use openraft::{
@@ -23,8 +24,8 @@ use tokio::sync::watch;
 use super::{
     CheckedContent, LogId, Metrics, NodeId, PublishedImage, QuorumNode,
     doubt::RestartDoubt,
-    election::{Election, LEASE_MS, RAFT_LEASE_MS},
-    heartbeat::Contacts,
+    election::{Election, RAFT_LEASE_MS},
+    heartbeat::{Contacts, VoterAnswers},
     log_store::LogStore,
     network::{QuorumCallError, QuorumConnections, SNAPSHOT_CHUNK_MS, broker},
     runtime::EnvRaft,
@@ -56,11 +57,9 @@ pub(super) const PROPOSE_MAX: Duration = Duration::from_secs(5);
 const LEADERLESS_MAX: Duration = Duration::from_secs(2);
 /// The pause before a proposal is retried, unless a leader appears earlier.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// The time without an answer from a majority after which a leader accepts no proposals.
-pub(super) const QUORUM_SILENCE_MS_MAX: u64 = 2 * LEASE_MS;
 /// The timeout of an append, and of a leader's check that it still leads. The timeout covers a
-/// round trip and two syncs. Only one such request to a node is in flight at a time.
-const APPEND_MS_MAX: u64 = 1000;
+/// round trip and two writes to a slow disk. Only one append to a node is in flight at a time.
+const APPEND_MS_MAX: u64 = 3000;
 /// The maximum size of an encoded command, which ensures that an entry fits into a message body.
 const COMMAND_BYTES_MAX: usize = 8 * 1024 * 1024;
 
@@ -114,6 +113,7 @@ pub(crate) struct RaftLog {
     pub(super) found_at: Mutex<BTreeMap<NodeId, String>>,
     /// The times at which the other members last answered a heartbeat.
     pub(super) contacts: Contacts,
+    pub(super) voter_answers: VoterAnswers,
     pub(super) incoming: Mutex<IncomingSnapshot>,
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) published: Arc<PublishedImage>,
@@ -124,6 +124,10 @@ pub(crate) struct RaftLog {
     pub(super) admission: tokio::sync::Mutex<()>,
     /// A lock that is held through both steps of a membership change.
     pub(super) changing: tokio::sync::Mutex<()>,
+    /// A lock that is held while a proposal waits in Raft's queue, or is written. Raft empties that
+    /// queue before it looks at the followers' answers, so a stream of proposals that outruns the
+    /// disk would keep all of them from committing.
+    write_turn: Arc<tokio::sync::Mutex<()>>,
     pub(super) closing: AtomicBool,
     committed: Arc<AtomicU64>,
 }
@@ -133,7 +137,8 @@ pub(crate) struct RaftLog {
 pub(super) enum Proposed {
     /// The command was applied at this index, with this result.
     Applied(u64, Result<Applied, ApplyError>),
-    /// The command was not appended, because the node does not lead. Holds the leader, if known.
+    /// The command was not appended, because the node does not lead or is too busy. Holds the
+    /// leader, if known.
     NotLeader(Option<NodeId>),
     /// The command may or may not be committed.
     OutcomeUnknown,
@@ -217,12 +222,14 @@ impl RaftLog {
             election,
             found_at: Mutex::default(),
             contacts: Contacts::default(),
+            voter_answers: VoterAnswers::default(),
             incoming: Mutex::default(),
             leadership: watch::Sender::new(Leadership::default()),
             published,
             first_snapshot_bytes: content.snapshot_bytes,
             admission: tokio::sync::Mutex::default(),
             changing: tokio::sync::Mutex::default(),
+            write_turn: Arc::default(),
             closing: AtomicBool::new(false),
             committed,
         }))
@@ -278,15 +285,6 @@ impl RaftLog {
 
     pub(super) fn is_closing(&self) -> bool {
         self.closing.load(Ordering::Acquire)
-    }
-
-    /// Returns whether this node leads and a majority has answered recently.
-    pub(super) fn is_heard(&self, metrics: &Metrics) -> bool {
-        metrics.state == ServerState::Leader
-            && (is_sole_voter(metrics, self.node)
-                || metrics
-                    .millis_since_quorum_ack
-                    .is_some_and(|ms| ms < QUORUM_SILENCE_MS_MAX))
     }
 
     fn route(&self) -> ProposalRoute {
@@ -370,8 +368,17 @@ impl RaftLog {
         let written = if alone {
             write.await
         } else {
-            match self.env.timeout(limit, write).await {
-                Ok(written) => written,
+            let deadline = self.env.now() + limit;
+            let turn = Arc::clone(&self.write_turn).lock_owned();
+            let Ok(turn) = self.env.timeout(limit, turn).await else {
+                return Proposed::NotLeader(None);
+            };
+
+            // The first poll enqueues the write, and the end of its turn behind it.
+            let end_turn = async { self.raft.in_loop(move || drop(turn)) };
+            let left = deadline.saturating_sub(self.env.now());
+            match self.env.timeout(left, join(write, end_turn)).await {
+                Ok((written, ())) => written,
                 Err(_) => return Proposed::OutcomeUnknown,
             }
         };
@@ -589,7 +596,7 @@ fn config() -> Config {
         // appends.
         enable_heartbeat: false,
         heartbeat_interval: APPEND_MS_MAX,
-        // openraft also uses this value as the timeout of a vote.
+        // openraft also uses this value as the timeout of a vote, which the `network` module lifts.
         election_timeout_min: RAFT_LEASE_MS - 1,
         // This value is also the lease within which openraft grants no vote against a leader.
         election_timeout_max: RAFT_LEASE_MS,
