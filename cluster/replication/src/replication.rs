@@ -508,7 +508,9 @@ impl Replication {
         segment: SegmentId,
     ) -> BoxFuture<'_, Result<(), RollError>> {
         Box::pin(async move {
-            let roll: BoxFuture<'_, Result<(), RollError>> = Box::pin(self.host.roll(id, segment));
+            let succession = Default::default();
+            let roll: BoxFuture<'_, Result<(), RollError>> =
+                Box::pin(self.host.roll(id, segment, &succession));
             roll.await
         })
     }

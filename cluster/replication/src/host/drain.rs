@@ -93,7 +93,7 @@ impl Host {
         let rolls = led.into_iter().map(move |(id, segment)| {
             let host = host.clone();
             async move {
-                if let Err(error) = host.roll_synced(id, segment, &Default::default()).await {
+                if let Err(error) = host.roll(id, segment, &Default::default()).await {
                     tracing::debug!(
                         partition = %host.partition_name(id), %error,
                         "failed to transfer partition leadership; retrying"

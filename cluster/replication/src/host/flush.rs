@@ -12,7 +12,7 @@ use mainstem_record::{PartitionId, SegmentId};
 
 use super::{
     Host, Hosted,
-    roll::{RollError, Succession, may_freeze},
+    roll::{RollError, Succession},
 };
 
 /// The delay before the rolls. A failover, which may have opened the segments, finishes first.
@@ -78,16 +78,14 @@ impl Host {
     }
 
     async fn roll_for_flush_policy(&self, id: PartitionId) -> Result<(), RollError> {
-        let Some((hosted, segment)) = self.hosted(id).zip(self.segment_with_stale_flush(id)) else {
+        let Some(segment) = self.segment_with_stale_flush(id) else {
             return Ok(());
         };
-        may_freeze(&hosted)?;
-
-        // Appends wait while a segment is frozen, and only a metadata quorum can end that wait.
-        let decides = self.inner.metadata.barrier().await;
-        decides.map_err(|_| RollError::NoController)?;
-
-        self.roll_synced(id, segment, &Succession::default()).await
+        match self.roll(id, segment, &Succession::default()).await {
+            // A node that no longer hosts the partition has nothing to retry.
+            Err(_) if self.hosted(id).is_none() => Ok(()),
+            rolled => rolled,
+        }
     }
 
     /// Returns the open segment, if this node leads it and its policy is not the topic's.

@@ -102,7 +102,7 @@ impl Host {
                 avoid: [member.broker].into(),
                 ..Default::default()
             };
-            if let Err(error) = host.roll_to(id, segment, &succession).await {
+            if let Err(error) = host.roll(id, segment, &succession).await {
                 tracing::debug!(
                     partition = %host.partition_name(id), %error,
                     "failed to roll segment to replace a slow replica"

@@ -2,18 +2,22 @@
 //! next one.
 //!
 //! ```text
-//!  roll ──> log frozen and synced ──> machine frozen ──> hw = leo = E ──> SealAndOpen ──> image
+//!  roll ──> sync ──> barrier ──> log and machine frozen ──> hw = leo = E ──> SealAndOpen ──> image
 //!                                          │ given up, or an image in which it leads on
 //!                                          └──> thawed: appends go on in the same segment
 //! ```
+//!
+//! Every roll takes this path, through [`Host::roll`]. Appends wait while a segment is frozen, and
+//! only the metadata quorum can end that wait. So the freeze begins only once most of the segment is
+//! synced, and a majority of the voters has answered.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use mainstem_env::BoxFuture;
 use mainstem_log::PartitionError;
 use mainstem_metadata::{
-    Applied, ApplyError, Command, FeatureLevel, Image, NextSegment, ProposeError, SealAndOpen,
-    SegmentRecord, Sideline,
+    Applied, ApplyError, Command, FeatureLevel, Image, NextSegment, ProposeError, Rule,
+    SealAndOpen, SegmentRecord, Sideline,
 };
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 use uuid::Uuid;
@@ -37,11 +41,6 @@ const ORDERED_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The time that a roll waits for another roll to finish.
 const ALONE_MAX: Duration = Duration::from_millis(100);
 
-/// A metadata barrier that takes this long suggests that a new controller was elected meanwhile.
-/// The roll then waits for [`CALM_AFTER`], while that controller has more urgent work.
-const ELECTED_AFTER: Duration = Duration::from_millis(100);
-const CALM_AFTER: Duration = Duration::from_millis(200);
-
 /// The pause before the log may request a rejected roll again.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(250);
 
@@ -57,6 +56,9 @@ pub enum RollError {
     /// Too few healthy brokers for the next segment.
     #[error("not enough healthy brokers for the next segment")]
     NoPlace,
+    /// The next segment would have another leader than the one that the roll has prepared for.
+    #[error("the placement of the next segment has changed")]
+    PlacementChanged,
     /// The metadata quorum has no leader at present.
     #[error("no active controller")]
     NoController,
@@ -84,14 +86,14 @@ pub(crate) struct Succession {
 pub(super) type HandOverHook =
     Box<dyn Fn(PartitionId) -> BoxFuture<'static, Option<Arc<dyn Send + Sync>>> + Send + Sync>;
 
-/// The result of an attempt to freeze a segment for a roll.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RollStart {
-    Frozen,
+/// The next step of a roll.
+enum RollStep {
+    /// The segment is to be frozen, and followed by this one.
+    Freeze(NextSegment),
+    /// The segment is frozen, and its seal is awaited.
+    Wait,
     /// The segment is no longer open.
-    Sealed,
-    /// Nothing is frozen, because the leadership would move and the caller has not allowed that.
-    WouldMove,
+    Done,
 }
 
 // === impl Host ===
@@ -102,21 +104,16 @@ impl Host {
         self.inner.before_hand_over.get_or_init(|| hook);
     }
 
-    /// Seals `segment`, the active segment of a partition that this node leads, and opens the next
-    /// one. Does nothing if `segment` is no longer open. Returns once this node has moved on to the
-    /// next segment, whichever broker leads it.
-    ///
-    /// # Errors
-    /// After a [`RollError`], either nothing has changed or the outcome is not known yet.
-    pub(crate) async fn roll(&self, id: PartitionId, segment: SegmentId) -> Result<(), RollError> {
-        self.roll_to(id, segment, &Succession::default()).await
-    }
-
-    /// Rolls a segment at the log's request, which is never urgent. Appends wait while a segment is
-    /// frozen, so the freeze begins only once most of the segment is synced and a metadata leader
-    /// answers. An election takes longer than clients should wait.
+    /// Rolls a segment at the log's request, and lets the log ask again if the roll fails.
     pub(super) async fn roll_as_asked(&self, id: PartitionId, segment: SegmentId) {
-        let Err(error) = self.roll_gently(id, segment).await else {
+        // Rolling one partition at a time disturbs the fewest clients. A roll that has waited long
+        // proceeds together with the others.
+        let alone = self.inner.rolling.lock();
+        let alone = self.inner.env.timeout(ALONE_MAX, alone).await;
+        let rolled = self.roll(id, segment, &Succession::default()).await;
+        drop(alone);
+
+        let Err(error) = rolled else {
             return;
         };
         tracing::debug!(partition = %self.partition_name(id), %error, "failed to roll segment");
@@ -134,28 +131,6 @@ impl Host {
         }
     }
 
-    async fn roll_gently(&self, id: PartitionId, segment: SegmentId) -> Result<(), RollError> {
-        let hosted = self.hosted(id).ok_or(RollError::NotLeader)?;
-        // The appends that waited for one roll can fill the next segment before that roll has
-        // released the lock.
-        drop(hosted.change_lock.lock().await);
-        may_freeze(&hosted)?;
-        let env = &self.inner.env;
-        let began = env.now();
-        let decides = self.inner.metadata.barrier().await;
-        decides.map_err(|_| RollError::NoController)?;
-        if env.now().saturating_sub(began) >= ELECTED_AFTER {
-            // The failover of the former controller's partitions comes first, and needs all
-            // resources.
-            env.sleep(CALM_AFTER).await;
-        }
-        // Rolling one partition at a time disturbs the fewest clients. A roll that has waited long
-        // proceeds together with the others.
-        let _alone = env.timeout(ALONE_MAX, self.inner.rolling.lock()).await;
-        hosted.log().sync().await?;
-        self.roll(id, segment).await
-    }
-
     /// Rolls a segment on the controller's order, as one of at most [`ORDERED_ROLLS_MAX`].
     pub(super) async fn roll_as_ordered(
         &self,
@@ -167,26 +142,16 @@ impl Host {
         let Ok(_place) = self.inner.env.timeout(ORDERED_WAIT_MAX, place).await else {
             return Err(RollError::TooLate);
         };
-        self.roll_synced(id, segment, succession).await
+        self.roll(id, segment, succession).await
     }
 
-    /// Like [`Host::roll_to`], but first syncs most of the segment while appends continue.
-    pub(super) async fn roll_synced(
-        &self,
-        id: PartitionId,
-        segment: SegmentId,
-        succession: &Succession,
-    ) -> Result<(), RollError> {
-        let hosted = self.hosted(id).ok_or(RollError::NotLeader)?;
-        let ends = hosted.ends();
-        if ends.synced_end < ends.log_end {
-            hosted.log().sync().await?;
-        }
-        self.roll_to(id, segment, succession).await
-    }
-
-    /// Like [`Host::roll`], with the next segment placed as `succession` requests.
-    pub(crate) async fn roll_to(
+    /// Seals `segment`, the active segment of a partition that this node leads, and opens the next
+    /// one as `succession` requests. Does nothing if `segment` is no longer open. Returns once this
+    /// node has moved on to the next segment, whichever broker leads it.
+    ///
+    /// # Errors
+    /// After a [`RollError`], either nothing has changed or the outcome is not known yet.
+    pub(crate) async fn roll(
         &self,
         id: PartitionId,
         segment: SegmentId,
@@ -194,22 +159,23 @@ impl Host {
     ) -> Result<(), RollError> {
         let hosted = self.hosted(id).ok_or(RollError::NotLeader)?;
         let mut changes = self.changes();
-        let hook = self.inner.before_hand_over.get();
-        let may_move = hook.is_none();
-        let mut start = self
-            .begin_roll(&hosted, segment, succession, may_move)
-            .await?;
-
-        // The hook may append to the partition, so it runs before the freeze.
-        let _hand_over = match hook {
-            Some(hook) if start == RollStart::WouldMove => {
-                let hand_over = hook(id).await;
-                start = self.begin_roll(&hosted, segment, succession, true).await?;
-                hand_over
-            }
-            _ => None,
+        let mut step = {
+            let _change_guard = hosted.change_lock.lock().await;
+            self.next_roll_step(&hosted, segment, succession)?
         };
-        if start == RollStart::Sealed {
+
+        let mut _hand_over = None;
+        if let RollStep::Freeze(next) = &step {
+            let moves = next.leader != self.me();
+            hosted.log().sync().await?;
+            // The hook may append to the partition, so it runs before the freeze.
+            if moves && let Some(hook) = self.inner.before_hand_over.get() {
+                _hand_over = hook(id).await;
+            }
+            self.confirm_quorum().await?;
+            step = self.freeze(&hosted, segment, succession, moves).await?;
+        }
+        if matches!(step, RollStep::Done) {
             return Ok(());
         }
 
@@ -249,7 +215,7 @@ impl Host {
                 ..Succession::default()
             };
             (open.leader != to).then_some(async move {
-                if let Err(error) = host.roll_to(id, segment, &succession).await {
+                if let Err(error) = host.roll(id, segment, &succession).await {
                     tracing::debug!(
                         partition = %host.partition_name(id), %error,
                         "failed to transfer partition leadership"
@@ -260,36 +226,61 @@ impl Host {
         self.run_in_batches("transfer leadership", rolls).await;
     }
 
-    /// Freezes the segment for a roll. Another broker may lead the next segment only if `may_move`.
-    async fn begin_roll(
+    /// Checks that the metadata can decide on a seal.
+    async fn confirm_quorum(&self) -> Result<(), RollError> {
+        if !Rule::ROLL_NEEDS_QUORUM.holds() {
+            return Ok(());
+        }
+
+        let confirmed = self.inner.metadata.barrier().await;
+        confirmed.map_err(|_| RollError::NoController)
+    }
+
+    /// Returns what a roll of `segment` has to do at present. The caller holds the change lock.
+    fn next_roll_step(
         &self,
         hosted: &Hosted,
         segment: SegmentId,
         succession: &Succession,
-        may_move: bool,
-    ) -> Result<RollStart, RollError> {
-        let _change_guard = hosted.change_lock.lock().await;
+    ) -> Result<RollStep, RollError> {
         let image = self.image();
         let record = image
             .partition(hosted.id())
             .and_then(|record| record.active());
         let Some(open) = record.filter(|open| open.id == segment) else {
-            return Ok(RollStart::Sealed);
+            return Ok(RollStep::Done);
         };
         if hosted.led_epoch() != Some(open.epoch) {
             return Err(RollError::NotLeader);
         }
         if hosted.is_frozen(segment) {
             // Another task has begun the roll.
-            return Ok(RollStart::Frozen);
+            return Ok(RollStep::Wait);
         }
         may_freeze(hosted)?;
 
         let next = self
             .place_next(&image, hosted.id(), open, succession)
             .ok_or(RollError::NoPlace)?;
+        Ok(RollStep::Freeze(next))
+    }
+
+    /// Freezes the segment, unless another roll has done so, and returns the step after that.
+    /// Another broker may lead the next segment only if `may_move`.
+    async fn freeze(
+        &self,
+        hosted: &Hosted,
+        segment: SegmentId,
+        succession: &Succession,
+        may_move: bool,
+    ) -> Result<RollStep, RollError> {
+        let _change_guard = hosted.change_lock.lock().await;
+        let next = match self.next_roll_step(hosted, segment, succession)? {
+            RollStep::Freeze(next) => next,
+            later => return Ok(later),
+        };
         if !may_move && next.leader != self.me() {
-            return Ok(RollStart::WouldMove);
+            return Err(RollError::PlacementChanged);
         }
 
         let info = match hosted.log().seal_begin().await {
@@ -319,7 +310,7 @@ impl Host {
             }
         });
         match frozen.unwrap_or(Err(RollError::NotLeader)) {
-            Ok(()) => Ok(RollStart::Frozen),
+            Ok(()) => Ok(RollStep::Wait),
             Err(rejected) => {
                 hosted.state.lock().frozen = None;
                 hosted.log().seal_abort().await;
@@ -555,7 +546,7 @@ fn first_isr(open: &SegmentRecord, replicas: &[Member]) -> Vec<Member> {
 
 /// Checks that the leader may begin a planned seal (R28) before the log is frozen, so that a roll
 /// that the state machine would reject does not block appends.
-pub(super) fn may_freeze(hosted: &Hosted) -> Result<(), RollError> {
+fn may_freeze(hosted: &Hosted) -> Result<(), RollError> {
     let state = hosted.state.lock();
     let leader = state
         .replica
