@@ -9,4 +9,4 @@ mod node;
 pub use mainstem_http_client as http_client;
 pub use mainstem_mosquitto as mosquitto;
 pub use mainstem_process::addresses::{ClientAddresses, KafkaAddress, MqttAddress};
-pub use node::{Listeners, Node, NodeDeps, StartError, unusable_files};
+pub use node::{Listeners, Node, NodeDeps, StartError, Stopped, unusable_files};

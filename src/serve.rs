@@ -3,7 +3,7 @@
 
 use std::{io::Write as _, path::PathBuf, sync::Arc};
 
-use mainstem::{Listeners, Node, NodeDeps, StartError};
+use mainstem::{Listeners, Node, NodeDeps, StartError, Stopped};
 use mainstem_admin_api::{Admin, Started, comparison::record_mount_points};
 use mainstem_broker::security::AdminError;
 use mainstem_config::Config;
@@ -69,12 +69,13 @@ pub(crate) struct Serving {
 }
 
 impl Serving {
-    pub(crate) async fn drain(self) {
-        self.node.drain().await;
+    pub(crate) async fn drain(self) -> Stopped {
+        let stopped = self.node.drain().await;
         if let Some(admin) = self.admin {
             admin.stop_accepting();
             admin.begin_drain();
         }
+        stopped
     }
 }
 
@@ -170,8 +171,11 @@ pub(crate) async fn serve(
     std::mem::forget(node.broker.clone());
 
     systemd::status("draining");
-    serving.drain().await;
-    tracing::info!("drained");
+    let stopped = serving.drain().await;
+    if stopped == Stopped::InTime {
+        tracing::info!("drained");
+    }
+
     if is_restarting {
         logging::flush();
         // A signal during the drain cancels the restart.
@@ -181,6 +185,12 @@ pub(crate) async fn serve(
             _ = interrupt.recv() => {}
             () = std::future::ready(()) => return Err(ServeError::Restart(restart.exec())),
         }
+    }
+
+    if stopped == Stopped::OutOfTime {
+        // A return would unlock the directory, and then wait for the threads that still write to it.
+        logging::flush();
+        std::process::exit(1);
     }
 
     drop(data_dir);

@@ -41,11 +41,22 @@ use self::{
 };
 pub use self::{guards::unusable_files, listeners::Listeners};
 
-/// The time from the beginning of a stop after which the remaining MQTT sessions and wills are left
-/// to their next owners. The systemd unit and the Helm chart kill the node 5 s later.
+/// The time within which a stop ends. The systemd unit and the Helm chart kill the node 5 s later.
 const STOP_TIME: Duration = Duration::from_secs(30);
 /// The part of [`STOP_TIME`] that the default `mainstem.drain.ms` leaves, and that a longer one adds to.
 const STOP_TIME_BESIDES_DRAIN: Duration = Duration::from_secs(20);
+/// The last part of a stop, in which no more work on MQTT sessions and wills begins.
+const CLOSING_TIME: Duration = Duration::from_secs(5);
+/// The part of [`CLOSING_TIME`] that the process needs to exit.
+const EXIT_TIME: Duration = Duration::from_secs(1);
+
+/// The way in which [`Node::drain`] has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stopped {
+    InTime,
+    /// The node may still be writing, so the process must end as if it were killed.
+    OutOfTime,
+}
 
 /// The error for a node that fails to start.
 #[derive(Debug, thiserror::Error)]
@@ -321,19 +332,38 @@ impl Node {
         self.cluster.as_ref().map(|cluster| cluster.listening)
     }
 
-    /// Stops the node cleanly. Everything that was acknowledged is found by the next start.
-    pub async fn drain(&self) {
+    /// Stops the node cleanly, or gives up at the stop's deadline without recording a clean stop.
+    /// Either way, the next start finds everything that was acknowledged.
+    pub async fn drain(&self) -> Stopped {
+        let limit = self.stop_time().saturating_sub(EXIT_TIME);
         // `try_drain` has already logged any failure.
-        let _ = self.try_drain().await;
+        let draining = Box::pin(self.try_drain());
+        if self.env.timeout(limit, draining).await.is_ok() {
+            return Stopped::InTime;
+        }
+
+        if let Some(broker) = &self.broker {
+            broker.mqtt().abandon_stop();
+        }
+        tracing::warn!(
+            "the stop has run out of time; the next start recovers as after a kill, and a higher \
+             mainstem.drain.ms allows more time"
+        );
+        Stopped::OutOfTime
     }
 
-    /// Like [`Node::drain`], but returns a failure.
+    fn stop_time(&self) -> Duration {
+        let drain_time = Duration::from_millis(self.config.drain_ms);
+        STOP_TIME.max(drain_time + STOP_TIME_BESIDES_DRAIN)
+    }
+
+    /// Like [`Node::drain`], but waits for the disk however long it takes, and returns a failure.
     ///
     /// # Errors
     /// The log or the metadata store did not close cleanly. The node has stopped regardless.
     pub async fn try_drain(&self) -> Result<(), String> {
         let drain_time = Duration::from_millis(self.config.drain_ms);
-        let stop_deadline = self.env.now() + STOP_TIME.max(drain_time + STOP_TIME_BESIDES_DRAIN);
+        let stop_deadline = self.env.now() + self.stop_time().saturating_sub(CLOSING_TIME);
         let has_devices = self.serving.mqtt_connections() > 0;
         let paced_with = self
             .peers()

@@ -174,6 +174,14 @@ impl Mqtt {
         })
     }
 
+    /// Logs the sessions and wills that are left, for a node that ends before [`Mqtt::close`] has
+    /// done so.
+    pub fn abandon_stop(&self) {
+        let sessions = &self.connections.sessions;
+        sessions.stop.begin(sessions.core.env.now());
+        sessions.warn_of_leftovers();
+    }
+
     /// Handles a CONNECT that the codec has accepted. A connection that currently has the session
     /// gets [`SessionEvent::TakenOver`], and its handle is fenced.
     ///

@@ -15,7 +15,7 @@ use mainstem_record::PartitionIndex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{Sessions, gather::GatheredWrites};
-use crate::limits::ENDINGS_WAIT;
+use crate::{limits::ENDINGS_WAIT, session::state::SessionState};
 
 /// The maximum number of sessions whose ends are being written to one partition of
 /// `__mqtt_sessions`. A DISCONNECT needs no turn, and so waits behind at most this many ends.
@@ -42,6 +42,8 @@ pub(crate) struct Stop {
     holds_wills: AtomicBool,
     /// True once the remaining work is left to the sessions' next owners.
     has_given_up: AtomicBool,
+    /// True once that work has been counted for the log.
+    has_counted: AtomicBool,
     /// True once a sync has been slow.
     has_slow_disk: AtomicBool,
     /// The number of connections that have ended, and whose end is not stored.
@@ -68,6 +70,30 @@ enum Waited {
     OutOfTime,
 }
 
+/// The work that a stop leaves to the sessions' next owners.
+#[derive(Default)]
+struct Leftovers {
+    /// The persistent sessions whose last positions are not stored.
+    sessions: usize,
+    /// The wills that are due, and not stored.
+    wills: usize,
+}
+
+// === impl Leftovers ===
+
+impl Leftovers {
+    fn add(&mut self, state: &SessionState) {
+        if state.is_persistent() && (state.is_online() || state.has_unstored_end()) {
+            self.sessions += 1;
+        }
+
+        let has_due_will = state
+            .will()
+            .is_some_and(|will| will.delay_s == 0 || !state.is_persistent());
+        self.wills += state.due_wills().len() + usize::from(has_due_will);
+    }
+}
+
 // === impl Stop ===
 
 impl Stop {
@@ -81,6 +107,7 @@ impl Stop {
             is_closing_all: AtomicBool::new(false),
             holds_wills: AtomicBool::new(false),
             has_given_up: AtomicBool::new(false),
+            has_counted: AtomicBool::new(false),
             has_slow_disk: AtomicBool::new(false),
             ends_left: AtomicUsize::new(0),
             ends_failed: AtomicUsize::new(0),
@@ -169,14 +196,28 @@ impl Sessions {
             let _ = self.core.env.timeout(IN_FLIGHT_WAIT, in_flight).await;
         }
 
-        let is_out_of_time = stop.is_out_of_time(self.core.env.now());
-        let mut sessions = stop.ends_left.load(Ordering::SeqCst);
-        if is_out_of_time {
-            // No checkpoint follows for the connections that have not ended.
-            sessions += self.online.len();
+        self.warn_of_leftovers();
+    }
+
+    /// Logs the work that the stop leaves, unless that has been done. The sessions themselves are
+    /// counted, because a node that has lost its cluster closes connections before its stop does.
+    pub(crate) fn warn_of_leftovers(&self) {
+        if self.stop.has_counted.swap(true, Ordering::SeqCst) {
+            return;
         }
-        let wills = stop.wills_left.load(Ordering::SeqCst);
-        if sessions + wills + self.endings.len() == 0 {
+
+        let is_out_of_time = self.stop.is_out_of_time(self.core.env.now());
+        let mut left = Leftovers::default();
+        for entry in self.entries.runs().flatten() {
+            let state = entry.state.lock();
+            // While there is time, a checkpoint follows for the connections that have not ended.
+            if !state.is_gone() && (is_out_of_time || !state.is_online()) {
+                left.add(&state);
+            }
+        }
+
+        let Leftovers { sessions, wills } = left;
+        if sessions + wills == 0 {
             return;
         }
 
@@ -212,8 +253,18 @@ impl Sessions {
     async fn until_done(&self, work: impl Fn() -> usize, stall: Duration) -> Waited {
         loop {
             let waited = self.until_none_left(&work, stall).await;
-            if waited != Waited::Stalled || !self.is_disk_slow().await {
+            if waited != Waited::Stalled {
                 return waited;
+            }
+
+            // The syncs of many partitions can outlast both the work and the deadline.
+            let is_disk_slow = tokio::select! {
+                biased;
+                is_slow = self.is_disk_slow() => is_slow,
+                waited = self.until_none_left(&work, Duration::MAX) => return waited,
+            };
+            if !is_disk_slow {
+                return Waited::Stalled;
             }
         }
     }
@@ -253,7 +304,7 @@ impl Sessions {
             if self.stop.is_out_of_time(env.now()) {
                 return Waited::OutOfTime;
             }
-            if env.now() >= changed_at + stall {
+            if env.now() >= changed_at.saturating_add(stall) {
                 return Waited::Stalled;
             }
 

@@ -46,6 +46,8 @@ pub(super) enum Life {
 pub(super) struct Absence {
     /// The time at which the session went offline, in milliseconds since the Unix epoch.
     since_ms: i64,
+    /// True if a connection to this node has ended, and false if the session was loaded.
+    follows_connection: bool,
     /// True once the session has been durably stored as offline.
     is_stored: bool,
     /// True if this node has given the session up, so that another node may own it by now.
@@ -151,6 +153,12 @@ impl SessionState {
         self.life.absence().is_some_and(|absence| absence.is_stored)
     }
 
+    /// Whether the end of the session's last connection to this node has yet to be stored.
+    pub(crate) fn has_unstored_end(&self) -> bool {
+        let absence = self.life.absence();
+        absence.is_some_and(|absence| absence.follows_connection && !absence.is_stored)
+    }
+
     pub(crate) fn is_released(&self) -> bool {
         matches!(self.life.absence(), Some(absence) if absence.is_released)
     }
@@ -227,7 +235,12 @@ impl SessionState {
     #[must_use]
     pub(crate) fn detach(&mut self, now_ms: i64) -> Returned {
         debug_assert!(self.is_online(), "a connection is detached once");
-        self.enter(Life::offline_since(now_ms));
+        let absence = Absence {
+            since_ms: now_ms,
+            follows_connection: true,
+            ..Absence::default()
+        };
+        self.enter(Life::Offline(absence, Vec::new()));
         self.rights = None;
         self.note_end("connection_lost", || now_ms);
         self.detach_checked()
