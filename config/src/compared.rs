@@ -323,7 +323,7 @@ impl Config {
     }
 }
 
-fn admits_anonymous_mqtt(listener: &MqttListener) -> bool {
+pub(crate) fn admits_anonymous_mqtt(listener: &MqttListener) -> bool {
     let needs_certificate = listener.tls.mqtt_client_auth == ClientAuth::Required;
     let needs_user = listener.proxy_identity || listener.client_id_override.is_some();
     listener.allow_anonymous && !needs_user && !(has_tls(listener) && needs_certificate)

@@ -12,8 +12,9 @@ use crate::{
     advertise, check,
     env::HOME,
     error::{ConfigError, ConfigErrors, Place, Problem},
+    exposure::FileSecrets,
     file,
-    image::ImageStart,
+    image::{self, ImageStart},
     log_level,
     mqtt_listeners::{ListenerKey, ListenerSettings, MQTT_LISTENERS_PREFIX},
     node::Config,
@@ -166,6 +167,7 @@ impl Loader {
 
     fn file(&mut self, source: &FileSource) {
         let document = file::read(&source.path, &source.contents);
+        self.config.file_secrets = FileSecrets::of(&source.path, &document.entries);
         self.errors.extend(document.errors);
 
         let place = |line| Place::File {
@@ -352,7 +354,9 @@ impl Loader {
         }
 
         for (key, problem) in check::contradictions(&self.config) {
-            self.fail(key, self.place_of(key), problem);
+            let place = self.place_of(key);
+            let problem = image::with_remedies(key, &place, problem);
+            self.fail(key, place, problem);
         }
         for (key, problem) in check::security_warnings(&self.config) {
             self.warn(key, self.place_of(key), problem);

@@ -131,6 +131,8 @@ section! {
         schema: crate::schema::SchemaConfig,
         /// The keys that were set explicitly, even if to their default values.
         explicit: ExplicitKeys,
+        /// The secrets that the configuration file holds.
+        file_secrets: crate::FileSecrets,
     }
 }
 

@@ -153,7 +153,8 @@ section! {
         "ssl.principal.mapping.rules" => principal_mapping_rules: String = "DEFAULT".to_owned(),
             String, Allowed::Any("RULE:pattern/replacement/[LU] and DEFAULT, separated by commas");
         /// Whether connections between nodes use TLS. `prefer` also accepts nodes without it, for a
-        /// rolling change. Empty: `require` with security, otherwise `off`.
+        /// rolling change. Empty: `require` with security, and `off` without `cluster.secret`. Otherwise
+        /// it is `prefer` below feature level 8, and `require` from that level on.
         "cluster.tls" => cluster: Option<ClusterTls> = None, String,
             Allowed::OneOf(&["off", "prefer", "require", ""]);
     }
@@ -177,11 +178,13 @@ impl Config {
         }
     }
 
-    /// Returns `cluster.tls`, which defaults to `Require` with security and otherwise to `Off`.
+    /// Returns the value of `cluster.tls` with which the node starts. If the key is not set,
+    /// `Prefer` becomes `Require` at feature level 8.
     pub fn cluster_tls(&self) -> ClusterTls {
         match self.tls.cluster {
             Some(mode) => mode,
             None if self.security.enable => ClusterTls::Require,
+            None if self.cluster.secret.bytes().is_some() => ClusterTls::Prefer,
             None => ClusterTls::Off,
         }
     }

@@ -58,6 +58,21 @@ pub(super) fn of_node(node: &Started) -> BTreeSet<Advisory> {
         text,
     }));
 
+    if let Some(text) = node.config.file_secrets.describe_exposed() {
+        found.insert(Advisory {
+            severity: Severity::Note,
+            text,
+        });
+    }
+    for key in node.config.empty_proxy_lists() {
+        found.insert(Advisory {
+            severity: Severity::Note,
+            text: format!(
+                "{key} is empty, so any client that reaches the listener can claim any address; list the proxies"
+            ),
+        });
+    }
+
     let held = node.core.describe_held_topics();
     found.extend(held.into_iter().map(|text| Advisory {
         severity: Severity::Degraded,

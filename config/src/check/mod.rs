@@ -339,7 +339,7 @@ fn group_bounds(config: &Config) -> Vec<(&'static str, i128, &'static str, i128)
         .collect()
 }
 
-fn is_loopback(address: &SocketAddr) -> bool {
+pub(crate) fn is_loopback(address: &SocketAddr) -> bool {
     // An IPv4-mapped IPv6 address counts as the IPv4 address.
     address.ip().to_canonical().is_loopback()
 }

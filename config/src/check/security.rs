@@ -86,6 +86,15 @@ pub(crate) fn security_warnings(config: &Config) -> Vec<(&'static str, Problem)>
         );
     }
 
+    let listeners = config.mqtt_listeners();
+    let checks_origins = listeners.iter().any(|one| config.checks_origins(one));
+    if serves_clients && !checks_origins && !config.mqtt.ws_allowed_origins.is_empty() {
+        ignored(
+            crate::origin::KEY,
+            "it applies to WebSocket listeners on loopback that need no login, and there is none",
+        );
+    }
+
     for (name, _) in
         unknown_listeners(config).filter(|(_, protocol)| changes_nothing(config, *protocol))
     {

@@ -26,15 +26,44 @@ fn effective(sources: Sources) -> String {
 }
 
 #[test]
-fn the_entrypoint_opens_the_listeners_of_a_file_without_security() {
-    let parts = ["mqtt.listen = '127.0.0.1:1'\n", ADVERTISED];
-    let open = "true,0.0.0.0:9092,127.0.0.1:9092,0.0.0.0:1883";
-    assert_eq!(effective(in_image(IMAGE_ENTRYPOINT, &parts, &[])), open);
-    let security = [
+fn the_entrypoint_opens_the_listeners_that_the_file_does_not_set() {
+    let with_file = |text| effective(in_image(IMAGE_ENTRYPOINT, &[text], &[]));
+
+    assert_eq!(
+        with_file(""),
+        "true,0.0.0.0:9092,127.0.0.1:9092,0.0.0.0:1883"
+    );
+    assert_eq!(
+        with_file("mqtt.listen = '127.0.0.1:1'\nkafka.listen = ''"),
+        "true,,,127.0.0.1:1"
+    );
+    assert_eq!(
+        with_file("listeners = 'PLAINTEXT://:7'"),
+        "true,0.0.0.0:7,127.0.0.1:7,0.0.0.0:1883"
+    );
+    assert_eq!(
+        with_file("kafka.listen = '192.0.2.1:7'"),
+        "true,192.0.2.1:7,,0.0.0.0:1883"
+    );
+    assert_eq!(
+        with_file(ADVERTISED),
+        "true,0.0.0.0:9092,broker.example.com:9092,0.0.0.0:1883"
+    );
+}
+
+#[test]
+fn security_by_a_variable_needs_tls_or_insecure() {
+    let variables = [
         ("MAINSTEM_SECURITY_ENABLE", "true"),
         ("MAINSTEM_BOOTSTRAP_PASSWORD_FILE", "/p"),
+        ("MAINSTEM_INSECURE", "true"),
     ];
-    assert_eq!(effective(in_image(IMAGE_ENTRYPOINT, &[], &security)), open);
+
+    let message = failure(in_image(IMAGE_ENTRYPOINT, &[], &variables[..2]));
+    assert!(message.contains("or set mqtt.listen"), "{message}");
+
+    let open = "true,0.0.0.0:9092,127.0.0.1:9092,0.0.0.0:1883";
+    assert_eq!(effective(in_image(IMAGE_ENTRYPOINT, &[], &variables)), open);
 }
 
 #[test]
@@ -76,7 +105,7 @@ fn a_secured_file_decides_the_listeners_and_the_advertised_name() {
 #[test]
 fn another_entrypoint_gets_only_the_advertised_address() {
     let closed = "false,127.0.0.1:9092,127.0.0.1:9092,127.0.0.1:1883";
-    assert_eq!(effective(in_image("1", &[ADVERTISED], &[])), closed);
+    assert_eq!(effective(in_image("1", &[], &[])), closed);
 }
 
 #[test]

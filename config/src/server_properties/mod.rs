@@ -137,7 +137,7 @@ impl Loader {
     }
 
     /// Returns the value of a Kafka key, or `None` if the key is unset or empty.
-    fn kafka_value(&self, name: &str) -> Option<KafkaSetting> {
+    pub(crate) fn kafka_value(&self, name: &str) -> Option<KafkaSetting> {
         let written = self.kafka.get(name);
         written.filter(|value| !value.text.is_empty()).cloned()
     }

@@ -178,7 +178,7 @@ pub(crate) async fn open(
     // A rejected connection counts as a pending login until it is closed.
     let mut pending = context.broker.security().is_some().then_some(pending);
     let accepted = {
-        let accepting = pin!(accept(context, stream, address, transport));
+        let accepting = pin!(accept(context, stream, address, transport, rules));
         limit.run("CONNECT", accepting).await
     };
     let mut handshake = Handshake {
@@ -239,6 +239,7 @@ async fn accept(
     stream: Box<dyn Stream>,
     address: SocketAddr,
     transport: Transport,
+    rules: &ListenerRules,
 ) -> Result<Box<dyn Stream>, Rejected> {
     let Some(wait) = context.broker.quotas().accept(address.ip()) else {
         let cause = "the connection_creation_rate quota is exceeded".to_owned();
@@ -250,10 +251,9 @@ async fn accept(
     if !transport.is_websocket() {
         return Ok(stream);
     }
-    let mqtt = &context.config.mqtt;
+
     let share = context.env.memory().share(MemoryKind::Login);
-    let path = mqtt.ws_path.as_deref();
-    let upgraded = websocket::upgrade(stream, path, mqtt.ws_frame_bytes_max, &share);
+    let upgraded = websocket::upgrade(stream, &context.config, rules.checks_origins, &share);
     let upgraded = Box::pin(upgraded).await;
     upgraded.map_err(|error| Rejected::of_stream(&error))
 }

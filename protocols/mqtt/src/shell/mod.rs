@@ -127,6 +127,8 @@ pub(crate) struct Context {
 /// The settings by which one listener admits clients.
 pub(crate) struct ListenerRules {
     pub(crate) allow_anonymous: bool,
+    /// Whether a WebSocket upgrade by the page of another site is rejected.
+    pub(crate) checks_origins: bool,
     /// `None` if clients keep their own ids.
     pub(crate) client_id_override: Option<ClientIdOverride>,
     /// The template of the clients' mount points. `None` if clients use the full topics.
@@ -243,6 +245,7 @@ impl MqttProtocol {
         let rules = ListenerRules {
             client_id_override: template.map(ClientIdOverride::new),
             allow_anonymous: config.security.mqtt_allow_anonymous,
+            checks_origins: false,
             mount_point: config.mqtt.mount_point.clone(),
             is_advertised: true,
         };
@@ -259,6 +262,7 @@ impl MqttProtocol {
         let rules = ListenerRules {
             client_id_override: template.map(ClientIdOverride::new),
             allow_anonymous: listener.allow_anonymous,
+            checks_origins: self.context.config.checks_origins(listener),
             mount_point: listener.mount_point.clone(),
             is_advertised: first.is_none_or(|first| first.name == listener.name),
         };

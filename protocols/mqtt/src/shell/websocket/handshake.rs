@@ -2,6 +2,7 @@
 
 use std::io;
 
+use mainstem_config::Config;
 use mainstem_env::{MemoryShare, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_tungstenite::tungstenite::{
@@ -12,7 +13,7 @@ use tokio_tungstenite::tungstenite::{
     http::{HeaderValue, header::SEC_WEBSOCKET_PROTOCOL},
 };
 
-use super::WebSocket;
+use super::{WebSocket, origin};
 
 /// The maximum size of the upgrade request with its headers, which may include a browser's cookies.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
@@ -25,7 +26,7 @@ const READ_BYTES: usize = 1024;
 const PROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
 
 /// The reason that an upgrade request is rejected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Rejection {
     #[error("request is not a WebSocket upgrade")]
     BadRequest,
@@ -35,28 +36,31 @@ pub(super) enum Rejection {
     NotFound,
     #[error("request headers are too large")]
     TooLarge,
+    #[error("the page's origin {0} is not in mqtt.ws.allowed.origins")]
+    Origin(String),
 }
 
 /// Upgrades a newly accepted stream to a WebSocket. The caller must apply a timeout.
 ///
-/// The request's origin is not checked, because authorization does not use cookies. Without a
-/// `path`, any path is accepted, because libraries and reverse proxies use their own.
+/// Without `mqtt.ws.path`, any path is accepted, because libraries and reverse proxies use their own.
 ///
 /// # Errors
 /// The stream failed, or the request was rejected ([`io::ErrorKind::InvalidData`]). The client has
 /// then received an HTTP error.
 pub(crate) async fn upgrade(
     mut stream: Box<dyn Stream>,
-    path: Option<&str>,
-    frame_bytes_max: usize,
+    config: &Config,
+    checks_origins: bool,
     share: &MemoryShare,
 ) -> io::Result<Box<dyn Stream>> {
-    match read_request(&mut *stream, path, share).await? {
+    match read_request(&mut *stream, config, checks_origins, share).await? {
         Ok((response, ahead)) => {
             let mut bytes = Vec::new();
             write_response(&mut bytes, &response).map_err(io::Error::other)?;
             stream.write_all(&bytes).await?;
             stream.flush().await?;
+
+            let frame_bytes_max = config.mqtt.ws_frame_bytes_max;
             Ok(Box::new(WebSocket::new(stream, ahead, frame_bytes_max)))
         }
         Err(rejection) => {
@@ -70,7 +74,8 @@ pub(crate) async fn upgrade(
 /// Reads the upgrade request, and returns the response and any bytes that followed the request.
 async fn read_request(
     stream: &mut dyn Stream,
-    path: Option<&str>,
+    config: &Config,
+    checks_origins: bool,
     share: &MemoryShare,
 ) -> io::Result<Result<(Response, Vec<u8>), Rejection>> {
     let mut lease = share.lease();
@@ -90,7 +95,8 @@ async fn read_request(
         match Request::try_parse(&bytes) {
             Ok(Some((request_bytes, request))) => {
                 let ahead = bytes.split_off(request_bytes);
-                return Ok(answer(&request, path).map(|response| (response, ahead)));
+                let answered = answer(&request, config, checks_origins);
+                return Ok(answered.map(|response| (response, ahead)));
             }
             Ok(None) if bytes.len() >= REQUEST_BYTES_MAX => return Ok(Err(Rejection::TooLarge)),
             Ok(None) => {}
@@ -99,12 +105,18 @@ async fn read_request(
     }
 }
 
-fn answer(request: &Request, path: Option<&str>) -> Result<Response, Rejection> {
+fn answer(request: &Request, config: &Config, checks_origins: bool) -> Result<Response, Rejection> {
     let mut response = create_response(request).map_err(|_| Rejection::BadRequest)?;
+    if checks_origins && let Some(other) = origin::of_other_site(request.headers(), config) {
+        return Err(Rejection::Origin(other));
+    }
+
+    let path = config.mqtt.ws_path.as_deref();
     let asked = request.uri().path().trim_end_matches('/');
     if path.is_some_and(|path| path.trim_end_matches('/') != asked) {
         return Err(Rejection::NotFound);
     }
+
     let offered = request.headers().get_all(SEC_WEBSOCKET_PROTOCOL);
     let offered: Vec<&str> = offered
         .iter()
@@ -124,10 +136,13 @@ fn answer(request: &Request, path: Option<&str>) -> Result<Response, Rejection> 
 // === impl Rejection ===
 
 impl Rejection {
-    fn response(self) -> &'static [u8] {
+    fn response(&self) -> &'static [u8] {
         match self {
             Self::BadRequest | Self::Subprotocol => {
                 b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
+            }
+            Self::Origin(_) => {
+                b"HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
             }
             Self::NotFound => {
                 b"HTTP/1.1 404 Not Found\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"

@@ -7,6 +7,7 @@
 
 mod decoder;
 mod handshake;
+mod origin;
 
 use std::{
     io::{self, IoSlice},
