@@ -44,7 +44,7 @@ def start(request):
     with ExitStack() as stack:
 
         def started(count, mode):
-            cluster = SecuredCluster(request.session.directory / f"resumption-{mode}", count, {"cluster.tls": mode})
+            cluster = SecuredCluster(request.session.directory / f"resumption-{count}-{mode}", count, {"cluster.tls": mode})
             request.session.clusters.append(cluster)
             stack.callback(cluster.kill)
             return cluster.start()
@@ -77,3 +77,12 @@ def test_keys_stay_at_their_node_if_connections_between_nodes_may_be_plain(start
     with Gateways(cluster) as gateways:
         assert not ticket.resumes_at(gateways.add())
     assert ticket.resumes_at(cluster.members[0])
+
+
+def test_a_node_with_a_second_secret_takes_no_keys_that_the_old_secret_could_fetch(start):
+    cluster = start(1, "require")
+    ticket = Ticket(cluster.members[0], ssl.TLSVersion.TLSv1_3)
+    with Gateways(cluster) as gateways:
+        changing = gateways.add({"cluster.second.secret": "the next secret of this cluster"})
+        until(partial(ticket.resumes_at, gateways.add()), "the session resumes at a later gateway", LIMIT_S)
+        assert not ticket.resumes_at(changing)

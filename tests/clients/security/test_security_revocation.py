@@ -1,6 +1,7 @@
 """A CRL revokes however it spells its issuer, and the health says when a list is rejected or unverified."""
 
 import json
+import shutil
 import signal
 import socket
 import ssl
@@ -14,11 +15,12 @@ from cryptography.x509.name import _ASN1Type
 from harness.api import Api
 from harness.authority import Authority
 from harness.packet_client import connect_packet
-from harness.secured import SecuredNode
+from harness.secured import SecuredNode, init
 from harness.wait import until
 
 LIMIT_S = 30.0
 ACCEPTED = bytes.fromhex("20020000")
+PINGREQ, PINGRESP = bytes.fromhex("c000"), bytes.fromhex("d000")
 HEALTHY = {"verdict": "healthy", "reasons": []}
 REJECTED = "mainstem_tls_file_rejected"
 
@@ -100,6 +102,29 @@ def test_a_list_revokes_although_it_spells_its_issuer_differently(start, provide
     assert not log_in(node, lost, session)
     assert log_in(node, other)
     assert Api(node).get("/cluster/health") == HEALTHY
+
+
+@pytest.mark.parametrize("provider", ["rustls", "openssl"])
+def test_a_ca_that_leaves_the_truststore_loses_its_connections_and_no_other_does(start, provider, tmp_path):
+    init(tmp_path)
+    other = Authority(tmp_path / "ca.pem", tmp_path / "ca.key", tmp_path)
+    truststore = tmp_path / "truststore.pem"
+    shutil.copy(tmp_path / "ca.pem", truststore)
+    node = start({"mqtt.tls.provider": provider, "ssl.truststore.location": truststore})
+    old, new = node.tls_context(other.issue("CN=old")), node.tls_context(node.authority.issue("CN=new"))
+    leaving = log_in(node, old)
+
+    truststore.write_bytes(truststore.read_bytes() + node.ca.read_bytes())
+    staying = until(lambda: log_in(node, new), "both CAs are trusted", LIMIT_S)
+    leaving.sendall(PINGREQ)
+    assert leaving.recv(2) == PINGRESP
+
+    truststore.write_bytes(node.ca.read_bytes())
+    with suppress(ConnectionError, ssl.SSLError):
+        assert leaving.recv(1) == b""
+    assert not log_in(node, old)
+    staying.sendall(PINGREQ)
+    assert staying.recv(2) == PINGRESP
 
 
 def test_a_list_with_a_garbled_issuer_belongs_to_the_ca_that_has_signed_it(start):
