@@ -221,7 +221,7 @@ impl BackupArguments {
         check_is_file(path, "--to")?;
         check_is_no_subcommand(path)?;
 
-        let client = Client::for_secrets(&self.options)?;
+        let client = Client::for_backups(&self.options)?;
         let file = OpenOptions::new()
             .write(true)
             .create_new(true)
@@ -428,7 +428,7 @@ impl RestoreArguments {
             })?;
         }
 
-        let client = Client::for_secrets(&self.options)?.waiting(BEGIN_WAIT_MAX);
+        let client = Client::for_backups(&self.options)?.waiting(BEGIN_WAIT_MAX);
         let Restored { run, warnings } = client.post("/restore/catalog", &begin)?;
         for warning in &warnings {
             output::warn(warning);

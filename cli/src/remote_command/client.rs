@@ -44,6 +44,24 @@ fn is_exposed(server: &Server) -> bool {
             .any(|one| !one.ip().to_canonical().is_loopback())
 }
 
+/// Fails if a password for `target` could leave this machine in clear text without permission. Every
+/// listed node counts, so that the result does not depend on which node is ready.
+fn check_passwords_are_protected(target: &ConnectionTarget) -> Result<(), CommandError> {
+    if target.allow_plaintext {
+        return Ok(());
+    }
+
+    let mut servers = std::iter::once(&target.server).chain(&target.alternatives);
+    match servers.find(|server| is_exposed(server)) {
+        Some(server) => Err(CommandError::Usage(format!(
+            "a password would travel to {} in clear text; set admin.tls.enable and use https://, \
+             or add --allow-plaintext",
+            server.host
+        ))),
+        None => Ok(()),
+    }
+}
+
 // === impl Client ===
 
 impl Client {
@@ -52,30 +70,41 @@ impl Client {
     }
 
     pub(super) fn of(mut target: ConnectionTarget) -> Result<Self, CommandError> {
+        if target.login.is_some() {
+            check_passwords_are_protected(&target)?;
+        }
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(CommandError::Runtime)?;
         target.server = runtime.block_on(called_node::choose(&target.server, &target.alternatives));
-        let client = Self {
+        Ok(Self {
             runtime,
             target,
             limits: Limits {
                 response_bytes_max: RESPONSE_BYTES_MAX,
                 wait_max: RESPONSE_WAIT_MAX,
             },
-        };
-        if client.target.login.is_some() {
-            client.warn_of_clear_text();
-        }
-        Ok(client)
+        })
     }
 
     /// Like [`Self::new`], for requests whose bodies carry passwords or hashes.
     pub(super) fn for_secrets(options: &ConnectionOptions) -> Result<Self, CommandError> {
+        let target = options.target()?;
+        check_passwords_are_protected(&target)?;
+        Self::of(target)
+    }
+
+    /// Like [`Self::new`], for a backup or a restore, which holds no password but may hold hashes.
+    pub(super) fn for_backups(options: &ConnectionOptions) -> Result<Self, CommandError> {
         let client = Self::new(options)?;
-        if client.target.login.is_none() {
-            client.warn_of_clear_text();
+        if is_exposed(&client.target.server) && !client.target.allow_plaintext {
+            output::warn(&format!(
+                "the backup travels between here and {} in clear text; set admin.tls.enable and use \
+                 https://",
+                client.node()
+            ));
         }
         Ok(client)
     }
@@ -258,15 +287,6 @@ impl Client {
             .map(ToString::to_string)
             .collect();
         addresses.join(",")
-    }
-
-    fn warn_of_clear_text(&self) {
-        if is_exposed(&self.target.server) {
-            output::warn(&format!(
-                "sending a password in clear text to {}; set admin.tls.enable and use https://",
-                self.node()
-            ));
-        }
     }
 }
 

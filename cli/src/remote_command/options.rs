@@ -62,6 +62,9 @@ pub(crate) struct ConnectionOptions {
     /// The file whose first line is that user's password. Without it, a terminal is asked.
     #[arg(long, global = true, value_name = "FILE", value_parser = path())]
     login_password_file: Option<PathBuf>,
+    /// Send passwords over plain HTTP to another machine, where anyone on the way can read them.
+    #[arg(long, global = true)]
+    allow_plaintext: bool,
     /// Print JSON instead of text.
     #[arg(long, global = true)]
     pub(super) json: bool,
@@ -86,6 +89,8 @@ pub(super) struct ConnectionTarget {
     pub(super) alternatives: Vec<Server>,
     /// The user's name and password.
     pub(super) login: Option<(String, Vec<u8>)>,
+    /// Whether passwords may leave this machine without TLS.
+    pub(super) allow_plaintext: bool,
 }
 
 /// Moves the command in front of any preceding connection options, as in
@@ -96,7 +101,7 @@ pub(crate) fn hoist_command(mut arguments: Vec<OsString>) -> Vec<OsString> {
     while let Some(argument) = arguments.get(index).map(|one| one.to_string_lossy()) {
         let name = argument.split('=').next().unwrap_or_default();
         let takes_value = VALUED_OPTIONS.contains(&name);
-        if !takes_value && name != "--json" {
+        if !takes_value && !matches!(name, "--json" | "--allow-plaintext") {
             if index > 1
                 && Cli::command()
                     .find_subcommand(&*argument)
@@ -167,7 +172,8 @@ impl ConnectionOptions {
     /// Whether an option is set that matters only for a call to a node.
     pub(super) fn names_a_node(&self) -> bool {
         let has_login = self.login.is_some() || self.login_password_file.is_some();
-        !self.admin.is_empty() || self.ca.is_some() || self.profile.is_some() || has_login
+        let has_transport = self.ca.is_some() || self.allow_plaintext;
+        !self.admin.is_empty() || self.profile.is_some() || has_transport || has_login
     }
 
     /// Returns the configuration file, for a command that calls no node.
@@ -238,6 +244,7 @@ impl ConnectionOptions {
                 .as_deref()
                 .map(absolute_regular_file)
                 .transpose()?,
+            allow_plaintext: options.allow_plaintext,
         };
 
         // A profile must name the password's file, so nobody is asked.
@@ -281,6 +288,8 @@ impl ConnectionOptions {
                     reason: format!("the profile's address: {error}"),
                 });
             options.admin = addresses?;
+            // A profile's permission holds only for the profile's addresses.
+            options.allow_plaintext |= fallback.allow_plaintext;
         }
         // A profile's password is never sent under another name.
         if self.login.is_none() || self.login == fallback.login {
@@ -328,6 +337,7 @@ impl ConnectionOptions {
             server: server_at(address),
             alternatives: others.into_iter().map(server_at).collect(),
             login: self.login(config.as_ref(), prompt)?,
+            allow_plaintext: self.allow_plaintext,
         })
     }
 

@@ -64,6 +64,9 @@ pub(super) struct Profile {
     pub(super) login: Option<String>,
     pub(super) login_password_file: Option<PathBuf>,
     pub(super) config: Option<PathBuf>,
+    /// Left out unless set, because older versions reject a file with an unknown field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) allow_plaintext: bool,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -177,7 +180,7 @@ impl Profiles {
     fn lines(&self) -> Vec<String> {
         let path = |path: Option<&Path>| optional(path.and_then(Path::to_str));
         let lines = self.profiles.iter().map(|(name, profile)| {
-            format!(
+            let mut line = format!(
                 "profile={} default={} admin={} login={} login_password_file={} ca={} config={}",
                 escape::value(name),
                 self.default.as_ref() == Some(name),
@@ -186,7 +189,11 @@ impl Profiles {
                 path(profile.login_password_file.as_deref()),
                 path(profile.ca.as_deref()),
                 path(profile.config.as_deref()),
-            )
+            );
+            if profile.allow_plaintext {
+                line += " allow_plaintext=true";
+            }
+            line
         });
         lines.collect()
     }

@@ -144,6 +144,7 @@ pub(crate) async fn apply_with_links_paused(
             server,
             alternatives: Vec::new(),
             login: None,
+            allow_plaintext: false,
         })?;
 
         let mut plan = apply::plan(&client, &file, &[])?;
