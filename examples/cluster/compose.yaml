@@ -42,11 +42,14 @@ services:
         config=/secrets/mainstem.toml
         test -e $$config || mainstem init /secrets --host 127.0.0.1
         chmod 600 $$config
+        # No node gets the CA's key. `mainstem cert` looks for it beside the configuration and ca.pem.
+        test ! -e /secrets/ca.key || mv /secrets/ca.key /data/ca.key
+        ln -sf $$config /secrets/ca.pem /data
         test -z "$$CLUSTER_SECRET" || sed -i '/^cluster.secret/d' $$config
         secret=$$(printf %s "$${CLUSTER_SECRET:-$$(head -c 33 /dev/urandom | base64)}" | sed 's/["\\]/\\&/g')
         grep -q '^cluster.secret' $$config || printf 'cluster.secret = "%s"\n' "$$secret" >>$$config
     healthcheck: {disable: true}
-    volumes: ["secrets:/secrets"]
+    volumes: ["secrets:/secrets", "ca:/data"]
 
   mainstem-1:
     <<: *node
@@ -81,6 +84,7 @@ services:
 
 volumes:
   secrets:
+  ca:
   data-1:
   data-2:
   data-3:

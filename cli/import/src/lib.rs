@@ -146,7 +146,7 @@ fn import(arguments: &MosquittoArguments, start_node: StartNode) -> Result<Repor
 
     // The file is created exclusively, so only one of two concurrent imports into a directory
     // continues.
-    create(&dir.join(UNFINISHED_CONFIG), 0o644, b"")?;
+    create(&dir.join(UNFINISHED_CONFIG), 0o640, b"")?;
     let mut stored =
         write(&dir, &settings, &source, &bridges, arguments, start_node).inspect_err(|_| {
             // Cleanup errors are ignored, so that the original error is reported.

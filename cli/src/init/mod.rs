@@ -21,6 +21,8 @@ use rustls::pki_types::DnsName;
 use self::texts::Deployment;
 
 const PUBLIC: u32 = 0o644;
+/// The mode of the configuration, which may get the cluster's secret.
+const OWNER_AND_GROUP: u32 = 0o640;
 const PRIVATE: u32 = 0o600;
 
 #[derive(Debug, Args)]
@@ -82,7 +84,7 @@ fn init(env: &Env, arguments: &InitArguments) -> Result<String, InitError> {
 
     let issued = certificates::issue(env, &arguments.hosts)?;
     let files = [
-        ("mainstem.toml", PUBLIC, deployment.configuration()),
+        ("mainstem.toml", OWNER_AND_GROUP, deployment.configuration()),
         ("ca.pem", PUBLIC, issued.ca_certificate),
         ("ca.key", PRIVATE, issued.ca_key),
         ("node.pem", PRIVATE, issued.node),

@@ -17,7 +17,7 @@ from harness.secured import init
 from harness.wait import until
 from released import ROOT
 
-MODES = {"mainstem.toml": 0o644, "ca.pem": 0o644}
+MODES = {"mainstem.toml": 0o640, "ca.pem": 0o644}
 MODES |= dict.fromkeys(("ca.key", "node.pem", "admin.password", "client.properties"), 0o600)
 
 
