@@ -20,9 +20,9 @@ const WRITE_STALL_MS_MAX: i64 = 3_600_000;
 const QOS0_BACKLOG_MAX: i64 = 1_000_000;
 const DENIED_NOTE: &str = "as in Mosquitto, an MQTT 3 publish that the ACLs deny is acknowledged \
     and dropped. mqtt.v3.refusal = \"disconnect\" closes the connection instead";
-const HISTORY_NOTE: &str = "the right to read a topic includes its history: a subscription to \
-    $replay/FROM/FILTER gets messages that were published before it. \
-    mqtt.max.replays.per.client = 0 switches $replay off";
+const HISTORY_NOTE: &str = "as in Mosquitto, a subscriber gets no history. To allow $replay/FROM/FILTER, \
+    remove mqtt.max.replays.per.client = 0: the right to read a topic then includes the messages that \
+    were published before the subscription";
 
 /// Numeric options, each with the corresponding key and the key's range. To Mosquitto, a value that
 /// is below the range and not positive means "no limit".
@@ -120,6 +120,8 @@ impl Settings {
             settings.security(source, dir)?;
             settings.notes.push(DENIED_NOTE.to_owned());
         }
+
+        settings.set("mqtt.max.replays.per.client", 0);
         settings.notes.push(HISTORY_NOTE.to_owned());
         Ok(settings)
     }

@@ -134,7 +134,7 @@ def test_serve_names_the_import_when_it_is_given_mosquittos_file(tmp_path):
 def test_qos_0_is_skipped_no_sooner_than_in_mosquitto_and_the_report_names_replays(tmp_path, lines, count, has_time):
     (tmp_path / "mosquitto.conf").write_text(f"listener 1 127.0.0.1\nallow_anonymous true\n{lines}\n")
     report = import_mosquitto(tmp_path / "mosquitto.conf", tmp_path / "node").stdout
-    assert "includes its history" in report and "mqtt.max.replays.per.client = 0 switches $replay off" in report
+    assert "gets no history" in report and "remove mqtt.max.replays.per.client = 0" in report
     written = (tmp_path / "node/mainstem.toml").read_text()
     assert f"mqtt.qos0.backlog.messages = {count}\n" in written
     assert "mqtt.write.stall.ms = 3600000\n" in written
