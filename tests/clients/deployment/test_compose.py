@@ -73,10 +73,11 @@ def test_logs_down_and_exec_need_no_variable(compose):
 def initialised(init, directory, secret=""):
     """The files that `init` leaves in the shared volume."""
     assert init["entrypoint"][:2] == ["/bin/sh", "-ec"]
-    assert [(one["source"], one["target"]) for one in init["volumes"]] == [("secrets", "/secrets")]
-    volume = directory / "volume"
+    assert [(one["source"], one["target"]) for one in init["volumes"]] == [("secrets", "/secrets"), ("ca", "/data")]
+    volume, ca_volume = directory / "volume", directory / "ca"
+    ca_volume.mkdir(parents=True, exist_ok=True)
     assert init["environment"] == {"CLUSTER_SECRET": ""}
-    script = init["entrypoint"][2].replace("/secrets", str(volume))
+    script = init["entrypoint"][2].replace("/data", str(ca_volume)).replace("/secrets", str(volume))
     output(shell(f"CLUSTER_SECRET={shlex.quote(secret)}\n{script}", directory))
     return {f"/secrets/{file.name}": file.read_text().replace(str(volume), "/secrets") for file in volume.iterdir()}
 
@@ -86,6 +87,18 @@ def test_init_generates_the_secret_once(services, tmp_path):
     assert first == again
     secrets = [re.findall(r'cluster.secret = "(.{32,})"', files["/secrets/mainstem.toml"]) for files in (first, other)]
     assert len(secrets[0]) == 1 and secrets[0] != secrets[1]
+
+
+def test_only_init_has_the_key_of_the_ca_and_renews_with_it(services, tmp_path):
+    init = services.pop("init")
+    before = initialised(init, tmp_path)
+    assert "/secrets/ca.key" not in before
+    assert "ca" not in {one["source"] for node in services.values() for one in node["volumes"]}
+
+    page = (EXAMPLE / "README.md").read_text()
+    (arguments,) = re.findall(r"^docker compose run --rm --entrypoint mainstem init (.*)", page, re.M)
+    output(shell(f"mainstem {arguments.replace('/data', str(tmp_path / 'ca'))}", tmp_path))
+    assert initialised(init, tmp_path)["/secrets/node.pem"] != before["/secrets/node.pem"]
 
 
 def test_a_secret_from_the_environment_replaces_the_generated_one_and_is_kept(services, tmp_path):

@@ -80,6 +80,25 @@ def test_variables_and_flags_move_listeners_and_the_health_check_follows(image):
         assert (listening, is_healthy) == ({"0.0.0.0:2883", "0.0.0.0:9092", "0.0.0.0:80"}, True)
 
 
+def test_the_listeners_of_a_file_win_over_those_of_the_image(image):
+    image.config.write_text('kafka.listen = ""\nmqtt.ws.listen = ""\nadmin.listen = "127.0.0.1:9405"\n')
+    with image.running() as (_, listening, is_healthy):
+        assert (listening, is_healthy) == ({"0.0.0.0:1883", "127.0.0.1:9405"}, True)
+
+
+def test_security_by_a_variable_takes_passwords_without_tls_only_with_insecure(image, tmp_path):
+    password = tmp_path / "password"
+    password.write_text("the password of the first user\n")
+    variables = {"MAINSTEM_SECURITY_ENABLE": "true", "MAINSTEM_BOOTSTRAP_PASSWORD_FILE": str(password)}
+
+    rejected = image.run("config", "show", **variables)
+    assert rejected.returncode == 2
+    assert "mainstem init --host" in rejected.stderr and "--insecure" in rejected.stderr
+
+    with image.running("--insecure", **variables) as (_, listening, is_healthy):
+        assert (listening, is_healthy) == (PLAIN, True)
+
+
 @pytest.mark.parametrize("is_mounted", [True, False])
 def test_the_file_of_init_decides_the_listeners(image, tmp_path, is_mounted):
     assert image.run("init", tmp_path / "secrets", "--host", "broker.example.com").returncode == 0

@@ -148,6 +148,7 @@ def test_compose_runs_the_secured_cluster_and_the_commands_of_its_page(tmp_path,
             status, password, _rule, _copied = (sh(one, stdin=subprocess.DEVNULL) for one in commands)
             assert re.search(r"brokers +1,2,3", status), status
             assert_rules_of_alice(password.strip(), 10883)
+            sh("docker compose exec mainstem-1 test ! -e /secrets/ca.key", stdin=subprocess.DEVNULL)
             sh("docker compose down")
         finally:
             engine.terminate()

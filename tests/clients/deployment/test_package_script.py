@@ -70,6 +70,7 @@ def test_both_packages_hold_the_same_program_with_its_manual_completions_and_not
     assert "~" not in os.path.basename(deb)
 
     (conffile,) = (tmp_path / "deb" / "DEBIAN" / "conffiles").read_text().split()
+    assert os.stat(f"{tmp_path}/deb{conffile}").st_mode & 0o777 == 0o640
     shown = run(binary(), "config", "show", "--config", f"{tmp_path}/deb{conffile}")
     assert 'data.dir = "/var/lib/mainstem"' in shown and "insecure = false" in shown
 

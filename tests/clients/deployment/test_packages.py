@@ -142,6 +142,16 @@ def test_the_service_passes_the_tour_and_its_data_survives_removal_and_purge(roo
             assert records.split()[:3] == ["21.5", "19", "14"]
 
 
+def test_a_fresh_configuration_gets_the_group_of_the_service_and_an_existing_one_stays(root):
+    def rights_after(script):
+        return root.run(f"({script}) >&2; stat -c '%U:%G %a' {CONFIG}").strip()
+
+    assert rights_after(INSTALL) == "root:mainstem 640"
+    assert rights_after(f"chgrp root {CONFIG}; chmod 644 {CONFIG}; {INSTALL}") == "root:root 644"
+    assert rights_after(f"echo '# mine' >>{CONFIG}; chmod 640 {CONFIG}; {INSTALL}") == "root:root 640"
+    assert rights_after(f"dpkg --no-triggers --purge mainstem; {INSTALL}") == "root:mainstem 640"
+
+
 @pytest.mark.skipif(not shutil.which("systemctl"), reason="needs systemd")
 def test_the_package_starts_and_stops_the_service_unless_it_is_disabled(root):
     # A root that seems to have booted with systemd, where systemctl only records what it would do to the service.

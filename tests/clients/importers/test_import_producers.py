@@ -19,11 +19,15 @@ def start(tmp_path):
     """A function that imports a configuration with these lines, and returns the node and its MQTT address."""
     node, [port] = Imported(tmp_path / "node"), free_ports(1)
 
-    def make(lines=""):
+    def make(lines="", allows_replays=False):
         conf = tmp_path / "mosquitto.conf"
         conf.write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\n{lines}")
         done = import_mosquitto(conf, tmp_path / "node")
         assert done.returncode == 0, done.stderr
+        if allows_replays:
+            file = node.directory / "mainstem.toml"
+            file.write_text(file.read_text().replace("mqtt.max.replays.per.client = 0\n", ""))
+
         node.start()
         node.ports |= {"admin": node._admin_port(), "kafka": int(re.search(r"Kafka +\S+:(\d+)", node.banner())[1])}
         until(lambda: listens(port) and node.ready(), "the node is ready")
@@ -52,7 +56,7 @@ def test_a_producers_record_arrives_and_publishes_stay_in_one_topic(start, tmp_p
 
 
 def test_an_operators_route_for_all_topics_still_hides_such_records(start, tmp_path):
-    node, address = start()
+    node, address = start(allows_replays=True)
     kafka = Confluent(node, tmp_path)
     kafka.produce("commands", [Record(b"pump", b"admitted")])
     ask(node, "mqtt", "route", "remove", "--filter", "#")
@@ -64,6 +68,12 @@ def test_an_operators_route_for_all_topics_still_hides_such_records(start, tmp_p
     pump = PacketClient(address, "pump")
     pump.subscribe("$replay/earliest/commands/pump")
     assert [pump.message().payload for _ in range(2)] == [b"admitted", b"without a route"]
+
+
+def test_a_subscriber_gets_no_history(start):
+    node, address = start()
+    assert PacketClient(address, "guest", 5).subscribe("$replay/earliest/doors/#", "doors/#") == [0x97, 1]
+    assert (node.directory / "mainstem.toml").stat().st_mode & 0o007 == 0
 
 
 def test_an_export_warns_that_it_leaves_out_the_mark(start):

@@ -226,8 +226,8 @@ def test_one_of_three_users_that_race_for_a_client_id_gets_it(cluster, connect):
 
 def test_node_without_the_setting_does_not_start_or_register(cluster):
     for settings, message in (
-        ({}, "the peer requires TLS: set cluster.tls"),
-        ({"cluster.tls": "require"}, "this cluster has run with security"),
+        ({"cluster.tls": "off"}, "the peer requires TLS: set cluster.tls"),
+        ({}, "this cluster has run with security"),
     ):
         joiner = Node(cluster, 9, {"cluster.secret": SECRET, **settings})
         try:

@@ -70,7 +70,8 @@ def mqtt_login(node, user, password, client_id=None):
 
 
 def test_security_is_switched_on_node_by_node_under_load(request, end_cluster):
-    cluster = Cluster(request.session.directory / "secured-rolling", 3, {"cluster.secret": SECRET})
+    settings = {"cluster.secret": SECRET, "cluster.tls": "off"}
+    cluster = Cluster(request.session.directory / "secured-rolling", 3, settings)
     request.session.clusters.append(cluster)
     cluster.start()
     with closing(PacketClient(cluster.mqtt_addresses()[0], "inherited", 5, clean=False)) as anonymous:

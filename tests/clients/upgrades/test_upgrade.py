@@ -200,6 +200,7 @@ def test_cluster_upgrades_node_by_node(request, released, end_cluster):
     work("released")
     first, second, last = cluster.brokers()
     # With the release, one node falls back from TLS and the other never tries it.
+    second.settings["cluster.tls"] = "off"
     first.settings["cluster.tls"] = "prefer"
     for node in (first, second):
         upgrade(cluster, node)
@@ -235,6 +236,7 @@ def test_cluster_upgrades_node_by_node(request, released, end_cluster):
     work("one released follower")
     assert level_of(first) == "1"
 
+    last.settings["cluster.tls"] = "prefer"
     upgrade(cluster, last)
     until(lambda: {level_of(node) for node in cluster.brokers()} == {str(LATEST_LEVEL)}, "the latest level", 30)
     work("all upgraded")

@@ -64,6 +64,7 @@ fn config(id: i32, nodes: i32, more: Flags) -> Arc<Config> {
         ("cluster.listen", &address(id)),
         ("cluster.seeds", &seeds.join(",")),
         ("cluster.secret", SECRET),
+        ("cluster.tls", "off"),
         ("mainstem.io.shards", "1"),
         ("mainstem.low.space.bytes", "0"),
         ("mainstem.journal.bytes", "1048576"),

@@ -105,7 +105,6 @@ fn run_that_was_taken_over_creates_no_user() {
         let flags = &[
             ("mainstem.security.enable", "true"),
             ("mainstem.bootstrap.password.file", PASSWORD_FILE),
-            ("cluster.tls", "off"),
         ];
         let cluster = Cluster::start_nodes(world, 1, flags).await;
         let broker = &cluster.nodes[&1].broker;

@@ -166,7 +166,6 @@ fn every_method_denies_a_caller_without_the_right() {
         let flags = &[
             ("mainstem.security.enable", "true"),
             ("mainstem.bootstrap.password.file", PASSWORD_FILE),
-            ("cluster.tls", "off"),
         ];
         let cluster = Cluster::start_nodes(world, 1, flags).await;
         let is_loaded = |it: Broker| async move {

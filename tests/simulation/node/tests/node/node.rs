@@ -98,6 +98,8 @@ fn members(count: u16, numbers: RangeInclusive<u16>, flags: &[(&str, &str)]) -> 
             ("cluster.listen", &listen),
             ("cluster.seeds", &seeds),
             ("cluster.secret", SECRET),
+            // TLS takes its randomness and its time from the operating system.
+            ("cluster.tls", "off"),
         ];
         config(&[&own, flags].concat())
     };

@@ -47,8 +47,6 @@ const PASSWORD_FILE: &str = "/admin.password";
 const SECURITY: &[(&str, &str)] = &[
     ("mainstem.security.enable", "true"),
     ("mainstem.bootstrap.password.file", PASSWORD_FILE),
-    // TLS takes its randomness and its time from the operating system.
-    ("cluster.tls", "off"),
 ];
 
 /// A cluster with security, and its administrators' ledger.
