@@ -13,6 +13,7 @@ use tokio::io::AsyncReadExt as _;
 
 use super::{
     CertificateSubject, CertificateSummary, LOG_TARGET, RejectedCertificate, Tls, TlsShared,
+    client_hello::ClientHello,
     configs::{Configs, Provider},
     legacy::Proof,
     rejected, rejection,
@@ -144,8 +145,14 @@ impl TlsAcceptor {
 
     /// Gives `config` the ticketer and the session cache for one handshake, and returns the ticketer.
     /// The verifier and the scope of the tickets come from the same [`Configs`], even during a reload.
-    fn prepare_resumption(&self, config: &mut ServerConfig, configs: &Configs) -> Arc<Ticketer> {
-        let ticketer = Arc::new(Ticketer::new(self, &configs.trust_digest));
+    fn prepare_resumption(
+        &self,
+        config: &mut ServerConfig,
+        configs: &Configs,
+        hello: &ClientHello,
+    ) -> Arc<Ticketer> {
+        let ticketer = Ticketer::new(self, &configs.trust_digest, hello.record_bytes_max);
+        let ticketer = Arc::new(ticketer);
         config.ticketer = ticketer.clone();
 
         let sessions = config.session_storage.clone();
@@ -157,15 +164,17 @@ impl TlsAcceptor {
         // In a queue of handshakes, an empty read waits for the first turn. So a peer that is silent
         // or waits costs none of the provider's memory.
         let _nothing = stream.read(&mut []).await?;
+        let hello = ClientHello::read(&mut stream).await?;
+
         let shared = &self.tls.0;
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
         let configs = shared.configs.load_full();
         match configs.provider(self.client_certificate).map_err(invalid)? {
             Provider::Rustls(mut config) => {
-                let ticketer = self.prepare_resumption(Arc::make_mut(&mut config), &configs);
+                let ticketer =
+                    self.prepare_resumption(Arc::make_mut(&mut config), &configs, &hello);
                 let acceptor = tokio_rustls::TlsAcceptor::from(config);
-                let mut session = acceptor.accept(ReadAhead::new(stream)).await?;
-                session.get_mut().0.finish_handshake();
+                let session = acceptor.accept(ReadAhead::new(stream, hello)).await?;
 
                 let (_, connection) = session.get_ref();
                 let is_tls13 = connection.protocol_version() == Some(ProtocolVersion::TLSv1_3);
@@ -181,7 +190,9 @@ impl TlsAcceptor {
                 })
             }
             Provider::Openssl(contexts) => {
-                let (session, proof) = contexts.accept(self.client_certificate, stream).await?;
+                let (session, proof) = contexts
+                    .accept(self.client_certificate, stream, hello)
+                    .await?;
                 let (user, certificate, registration) = match proof {
                     Proof::Nothing => (None, None, None),
                     Proof::PskIdentity(identity) => (Some(identity), None, None),

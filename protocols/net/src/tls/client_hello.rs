@@ -1,69 +1,134 @@
-//! Finds a client's request for small records (`max_fragment_length`, RFC 6066).
+//! Finds a client's request for small records: `max_fragment_length` (RFC 6066) or
+//! `record_size_limit` (RFC 8449).
 //!
-//! rustls neither honours nor reports that extension. So the first bytes of a connection are copied
-//! during the handshake, and parsed once the handshake has succeeded.
+//! rustls neither honours nor reports these extensions, and OpenSSL knows only the first. So the
+//! node reads the `ClientHello` itself, and then passes the same bytes to the provider. A malformed
+//! hello has no request, and the provider rejects it.
+
+use std::io;
+
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 /// The number of bytes in which a `ClientHello` must end. That of a small device is far shorter.
 const RECEIVED_BYTES_MAX: usize = 16 << 10;
+const READ_BYTES: usize = 4 << 10;
 
-const HANDSHAKE_RECORD: usize = 22;
+/// The plain text of a full record, at which a request limits nothing.
+const FULL_RECORD_BYTES: u16 = 16 << 10;
+/// The smallest valid `record_size_limit`.
+const RECORD_SIZE_LIMIT_MIN: u16 = 64;
+
+/// The content type and the major version of a handshake record.
+const HANDSHAKE_RECORD: [u8; 2] = [22, 3];
 const CLIENT_HELLO: usize = 1;
 const MAX_FRAGMENT_LENGTH: usize = 1;
+const RECORD_SIZE_LIMIT: usize = 28;
 
-/// The first bytes that a client has sent.
+/// The start of a connection.
 #[derive(Default)]
-pub(super) struct HelloCapture {
-    received: Vec<u8>,
+pub(super) struct ClientHello {
+    /// The bytes that were read from the socket, which the provider must get first.
+    pub(super) received: Vec<u8>,
+    /// The most plain text that the client wants in one record. `None` without a valid request.
+    pub(super) record_bytes_max: Option<u16>,
+}
+
+/// Joins the leading handshake records, because a `ClientHello` may span several.
+#[derive(Default)]
+struct Joiner {
+    messages: Vec<u8>,
+    /// The size of the records whose contents are in `messages`.
+    joined_bytes: usize,
 }
 
 /// The unread rest of a TLS structure. A read beyond its end returns `None`.
 struct Fields<'a>(&'a [u8]);
 
-// === impl HelloCapture ===
+// === impl ClientHello ===
 
-impl HelloCapture {
-    pub(super) fn append(&mut self, bytes: &[u8]) {
-        let room = RECEIVED_BYTES_MAX - self.received.len();
-        self.received
-            .extend_from_slice(bytes.get(..room).unwrap_or(bytes));
-    }
-
-    /// Returns the most plain text that the client wants in one record. Returns `None` if the
-    /// client has made no valid request.
-    pub(super) fn record_bytes_max(&self) -> Option<u16> {
-        let messages = self.handshake_messages();
-        let mut extensions = hello_extensions(Fields(&messages))?;
-
-        loop {
-            let extension_type = extensions.number(2)?;
-            let Fields(data) = extensions.vector(2)?;
-            if extension_type == MAX_FRAGMENT_LENGTH {
-                return match data {
-                    [code @ 1..=4] => Some(256 << code),
-                    _ => None,
-                };
+impl ClientHello {
+    /// Reads until the hello is complete, the stream ends, or the bytes cannot be a small hello.
+    pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
+        let mut received = Vec::new();
+        let mut joiner = Joiner::default();
+        while received.len() < RECEIVED_BYTES_MAX && joiner.needs_more(&received) {
+            received.reserve(READ_BYTES);
+            if stream.read_buf(&mut received).await? == 0 {
+                break;
             }
         }
-    }
 
-    /// Joins the leading handshake records, because a `ClientHello` may span several.
-    fn handshake_messages(&self) -> Vec<u8> {
-        let mut records = Fields(&self.received);
-        let mut messages = Vec::new();
-        while let Some(Fields(fragment)) = next_handshake_fragment(&mut records) {
-            messages.extend_from_slice(fragment);
-        }
-        messages
+        Ok(Self {
+            received,
+            record_bytes_max: smallest_request(&joiner.messages),
+        })
     }
 }
 
-fn next_handshake_fragment<'a>(records: &mut Fields<'a>) -> Option<Fields<'a>> {
-    if records.number(1)? != HANDSHAKE_RECORD {
-        return None;
+// === impl Joiner ===
+
+impl Joiner {
+    /// Joins the new complete records of `received`, and returns whether more bytes may complete the
+    /// hello.
+    fn needs_more(&mut self, received: &[u8]) -> bool {
+        while is_incomplete_hello(&self.messages) {
+            let rest = received.get(self.joined_bytes..).unwrap_or_default();
+            if rest.iter().zip(HANDSHAKE_RECORD).any(|(a, b)| *a != b) {
+                return false;
+            }
+
+            let mut record = Fields(rest);
+            let Some(length) = record.bytes(3).and_then(|_| record.number(2)) else {
+                return true;
+            };
+            if length == 0 || length > RECEIVED_BYTES_MAX {
+                return false;
+            }
+            let Some(fragment) = record.bytes(length) else {
+                return true;
+            };
+
+            self.messages.extend_from_slice(fragment);
+            self.joined_bytes = received.len() - record.0.len();
+        }
+        false
+    }
+}
+
+fn is_incomplete_hello(messages: &[u8]) -> bool {
+    let mut message = Fields(messages);
+    if message.number(1).is_some_and(|kind| kind != CLIENT_HELLO) {
+        return false;
     }
 
-    let _version = records.bytes(2)?;
-    records.vector(2)
+    message
+        .number(3)
+        .is_none_or(|length| length <= RECEIVED_BYTES_MAX && message.0.len() < length)
+}
+
+/// The node confirms neither extension with rustls, so a client that sends both may rely on either.
+fn smallest_request(messages: &[u8]) -> Option<u16> {
+    let mut extensions = hello_extensions(Fields(messages))?;
+
+    std::iter::from_fn(|| Some((extensions.number(2)?, extensions.vector(2)?)))
+        .filter_map(|(extension_type, Fields(data))| request(extension_type, data))
+        .min()
+}
+
+fn request(extension_type: usize, data: &[u8]) -> Option<u16> {
+    match (extension_type, data) {
+        (MAX_FRAGMENT_LENGTH, &[code @ 1..=4]) => Some(256 << code),
+        (RECORD_SIZE_LIMIT, &[high, low]) => {
+            let limit = u16::from_be_bytes([high, low]);
+            if !(RECORD_SIZE_LIMIT_MIN..=FULL_RECORD_BYTES).contains(&limit) {
+                return None;
+            }
+
+            // In TLS 1.3, the limit includes the byte of the content type.
+            Some(limit - 1)
+        }
+        _ => None,
+    }
 }
 
 fn hello_extensions(mut messages: Fields<'_>) -> Option<Fields<'_>> {
@@ -107,6 +172,7 @@ impl<'a> Fields<'a> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use tokio::io::AsyncWriteExt as _;
 
     use super::*;
 
@@ -138,14 +204,63 @@ mod tests {
             .collect()
     }
 
-    fn requested(received: &[u8], read_bytes: usize) -> Option<u16> {
-        let mut capture = HelloCapture::default();
-        for read in received.chunks(read_bytes) {
-            capture.append(read);
+    /// Passes `sent` through a pipe that holds `read_bytes`, and leaves the pipe open if `stays`.
+    fn read(sent: &[u8], read_bytes: usize, stays: bool) -> ClientHello {
+        let (mut near, mut far) = tokio::io::duplex(read_bytes);
+        let send = async {
+            near.write_all(sent).await.expect("write");
+            if !stays {
+                near.shutdown().await.expect("shutdown");
+            }
+            std::future::pending().await
+        };
+
+        let runtime = tokio::runtime::Builder::new_current_thread().build();
+        let hello = runtime.expect("a runtime").block_on(async {
+            tokio::select! {
+                hello = ClientHello::read(&mut far) => hello.expect("read"),
+                never = send => never,
+            }
+        });
+
+        assert!(sent.starts_with(&hello.received));
+        hello
+    }
+
+    fn requested(sent: &[u8], read_bytes: usize) -> Option<u16> {
+        read(sent, read_bytes, false).record_bytes_max
+    }
+
+    #[test]
+    fn a_record_size_limit_leaves_room_for_the_content_type() {
+        for (limit, expected) in [
+            (63_u16, None),
+            (64, Some(63)),
+            (1501, Some(1500)),
+            (16_384, Some(16_383)),
+            (16_385, None),
+        ] {
+            let hello = hello(&[(28, &limit.to_be_bytes())], 512);
+            assert_eq!(requested(&hello, 512), expected);
         }
 
-        assert!(capture.received.len() <= RECEIVED_BYTES_MAX);
-        capture.record_bytes_max()
+        let both = hello(&[(28, &[8, 1]), (1, &[2])], 512);
+        assert_eq!(requested(&both, 512), Some(1024));
+    }
+
+    #[test]
+    fn nothing_is_awaited_behind_a_hello_or_behind_other_bytes() {
+        for sent in [
+            &hello(&[], 7)[..],
+            b"G",
+            &[22, 9],
+            &[22, 3, 1, 0, 0],
+            &[22, 3, 1, 255, 255],
+            &[22, 3, 1, 0, 1, 2],
+            &[22, 3, 1, 0, 4, 1, 255, 255, 255],
+        ] {
+            assert_eq!(read(sent, 1, true).received, sent);
+        }
     }
 
     #[test]
@@ -191,7 +306,7 @@ mod tests {
         }
 
         #[test]
-        fn a_corrupt_hello_gives_a_defined_size_or_none(
+        fn a_corrupt_hello_gives_a_valid_size_or_none(
             changes in any::<[(prop::sample::Index, u8); 3]>(),
         ) {
             let mut hello = hello(&[(PADDING, &[0; 4]), (1, &[1])], 50);
@@ -200,7 +315,7 @@ mod tests {
             }
 
             let size = requested(&hello, 512);
-            prop_assert!(matches!(size, None | Some(512 | 1024 | 2048 | 4096)));
+            prop_assert!(size.is_none_or(|size| (63..FULL_RECORD_BYTES).contains(&size)));
         }
     }
 }

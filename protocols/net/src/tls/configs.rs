@@ -22,6 +22,10 @@ use super::{
     revocation::{CertificateId, Revocations, RevokingVerifier},
 };
 
+/// The size up to which a request for a client certificate lists the names of the truststore. A larger
+/// list is omitted whole, because Java and Go send no certificate whose CA is missing from a list.
+const ROOT_NAMES_BYTES_MAX: usize = 2 << 10;
+
 /// The server configurations and revocations that handshakes use.
 pub(super) struct Configs {
     pub(super) servers: Servers,
@@ -198,8 +202,18 @@ fn server_config(
 fn chain_verifier(
     roots: &Arc<RootCertStore>,
 ) -> Result<Arc<dyn ClientCertVerifier>, rustls::Error> {
-    let built = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).build();
-    built.map_err(|error| rustls::Error::General(error.to_string()))
+    let mut builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
+
+    // Each name follows a length of two bytes.
+    let names = roots.subjects();
+    let names_bytes: usize = names.iter().map(|name| 2 + name.as_ref().len()).sum();
+    if names_bytes > ROOT_NAMES_BYTES_MAX {
+        builder = builder.clear_root_hint_subjects();
+    }
+
+    builder
+        .build()
+        .map_err(|error| rustls::Error::General(error.to_string()))
 }
 
 // === impl WallClock ===

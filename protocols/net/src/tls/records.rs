@@ -22,8 +22,8 @@ pub(super) const WRITE_BYTES_MAX: usize = 64 << 10;
 /// The bytes that a record adds to its plain text, with the usual ciphers.
 const RECORD_OVERHEAD_BYTES: usize = 29;
 
-/// The smallest record size that a client can ask for.
-const REQUESTED_RECORD_BYTES_MIN: usize = 512;
+/// The record size for which the buffer is reserved. Clients seldom ask for less.
+const SMALL_RECORD_BYTES: usize = 512;
 
 /// A provider's connection, which can encrypt without writing to its socket.
 pub(super) trait RecordWriter {
@@ -32,6 +32,9 @@ pub(super) trait RecordWriter {
     fn encrypt(&mut self, plain: &[IoSlice<'_>]) -> io::Result<usize>;
 
     fn buffer_and_socket(&mut self) -> (&mut RecordBuffer, &mut dyn Stream);
+
+    /// The most plain text in one record. `None` unless the client has asked for a limit.
+    fn record_bytes_max(&self) -> Option<u16>;
 
     /// Whether an empty slice in a write still ends a record.
     fn separates_records(&self) -> bool {
@@ -76,13 +79,13 @@ pub(super) fn poll_write(
         .split(|slice| separates_records && slice.is_empty())
         .filter(|record| record.iter().any(|slice| !slice.is_empty()));
     let plain_bytes = total_bytes(slices).min(WRITE_BYTES_MAX);
-    let records_max = records.clone().count() + plain_bytes / REQUESTED_RECORD_BYTES_MIN;
+    let records_max = records.clone().count() + plain_bytes / SMALL_RECORD_BYTES;
     let overhead = records_max * RECORD_OVERHEAD_BYTES;
     buffer.bytes.reserve(plain_bytes + overhead);
 
     let mut written = 0;
     for record in records {
-        let count = writer.encrypt(record)?;
+        let count = encrypt_within_limit(writer, record)?;
         written += count;
         if count < total_bytes(record) || written >= WRITE_BYTES_MAX {
             break;
@@ -94,6 +97,26 @@ pub(super) fn poll_write(
         Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
         Poll::Ready(Ok(())) | Poll::Pending => Poll::Ready(Ok(written)),
     }
+}
+
+/// As [`RecordWriter::encrypt`], in records of the size that the client has asked for.
+fn encrypt_within_limit(
+    writer: &mut impl RecordWriter,
+    plain: &[IoSlice<'_>],
+) -> io::Result<usize> {
+    let Some(record_bytes_max) = writer.record_bytes_max() else {
+        return writer.encrypt(plain);
+    };
+
+    let mut written = 0;
+    for record in join(plain).chunks(record_bytes_max.into()) {
+        let count = writer.encrypt(&[IoSlice::new(record)])?;
+        written += count;
+        if count < record.len() {
+            break;
+        }
+    }
+    Ok(written)
 }
 
 // === impl RecordBuffer ===

@@ -12,7 +12,7 @@ use rustls::{ProtocolVersion, ServerConnection};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::{
-    client_hello::HelloCapture,
+    client_hello::ClientHello,
     records::{self, RecordBuffer, RecordWriter},
     revocation::{Half, Registration},
 };
@@ -45,12 +45,6 @@ pub(super) trait Session:
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         Pin::new(self).poll_read(context, buffer)
-    }
-
-    /// Whether the client has asked for small records, and only [`RecordWriter::encrypt`] honours
-    /// that request.
-    fn limits_records(&self) -> bool {
-        false
     }
 }
 
@@ -85,28 +79,16 @@ impl Session for tokio_rustls::server::TlsStream<ReadAhead> {
         socket.read_error = Some(error);
         Poll::Ready(Ok(()))
     }
-
-    fn limits_records(&self) -> bool {
-        self.get_ref().0.record_bytes_max.is_some()
-    }
 }
 
 impl RecordWriter for tokio_rustls::server::TlsStream<ReadAhead> {
     fn encrypt(&mut self, plain: &[IoSlice<'_>]) -> io::Result<usize> {
         let (socket, connection) = self.get_mut();
-        let Some(record_bytes_max) = socket.record_bytes_max else {
-            return socket.encrypt(connection, plain);
-        };
+        socket.encrypt(connection, plain)
+    }
 
-        let mut written = 0;
-        for record in records::join(plain).chunks(record_bytes_max.into()) {
-            let count = socket.encrypt(connection, &[IoSlice::new(record)])?;
-            written += count;
-            if count < record.len() {
-                break;
-            }
-        }
-        Ok(written)
+    fn record_bytes_max(&self) -> Option<u16> {
+        self.get_ref().0.record_bytes_max
     }
 
     fn buffer_and_socket(&mut self) -> (&mut RecordBuffer, &mut dyn Stream) {
@@ -145,10 +127,8 @@ pub(super) struct ReadAhead {
     output: RecordBuffer,
     /// The number of separate records that the connection has written.
     separate_records: u32,
-    /// `None` after the handshake.
-    hello: Option<HelloCapture>,
     /// The most plain text in one record. `None` unless the client has asked for a limit.
-    pub(super) record_bytes_max: Option<u16>,
+    record_bytes_max: Option<u16>,
 }
 
 // === impl TlsStream ===
@@ -224,7 +204,7 @@ impl<S: Session> AsyncWrite for TlsStream<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.poll(Half::Write, context, |session, context| {
-            if session.limits_records() {
+            if session.record_bytes_max().is_some() {
                 records::poll_write(session.get_mut(), context, &[IoSlice::new(bytes)])
             } else {
                 session.poll_write(context, bytes)
@@ -239,7 +219,9 @@ impl<S: Session> AsyncWrite for TlsStream<S> {
     ) -> Poll<io::Result<usize>> {
         self.poll(Half::Write, context, |session, context| {
             let has_record_ends = slices.iter().any(|slice| slice.is_empty());
-            if session.limits_records() || (has_record_ends && session.separates_records()) {
+            if session.record_bytes_max().is_some()
+                || (has_record_ends && session.separates_records())
+            {
                 records::poll_write(session.get_mut(), context, slices)
             } else {
                 session.poll_write_vectored(context, slices)
@@ -274,24 +256,18 @@ impl<S: Session> Drop for TlsStream<S> {
 // === impl ReadAhead ===
 
 impl ReadAhead {
-    pub(super) fn new(socket: Box<dyn Stream>) -> Self {
+    pub(super) fn new(socket: Box<dyn Stream>, hello: ClientHello) -> Self {
         Self {
             socket,
             is_allowed: true,
             is_bulk: false,
-            buffer: Vec::new(),
+            buffer: hello.received,
             taken: 0,
             read_error: None,
             output: RecordBuffer::default(),
             separate_records: 0,
-            hello: Some(HelloCapture::default()),
-            record_bytes_max: None,
+            record_bytes_max: hello.record_bytes_max,
         }
-    }
-
-    /// Applies the client's request for small records, and frees the copy of its first bytes.
-    pub(super) fn finish_handshake(&mut self) {
-        self.record_bytes_max = self.hello.take().and_then(|hello| hello.record_bytes_max());
     }
 
     /// Appends records for `plain` to the output, and returns the number of bytes that they cover.
@@ -322,9 +298,11 @@ impl ReadAhead {
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.output.poll_send(&mut *self.socket, context)
     }
+}
 
-    fn poll_read_socket(
-        &mut self,
+impl AsyncRead for ReadAhead {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         output: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
@@ -336,7 +314,8 @@ impl ReadAhead {
             }
             let mut buffer = Vec::with_capacity(READ_AHEAD_BYTES);
             let count = ready!(pin!(self.socket.read_buf(&mut buffer)).poll(context))?;
-            (self.buffer, self.is_bulk) = (buffer, count >= READ_AHEAD_BYTES);
+            self.buffer = buffer;
+            self.is_bulk = count >= READ_AHEAD_BYTES;
         }
         let rest = &self.buffer[self.taken..];
         let count = rest.len().min(output.remaining());
@@ -344,22 +323,6 @@ impl ReadAhead {
         self.taken += count;
         if self.taken == self.buffer.len() {
             (self.buffer, self.taken) = (Vec::new(), 0);
-        }
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncRead for ReadAhead {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        output: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let filled_before = output.filled().len();
-        ready!(self.poll_read_socket(context, output))?;
-
-        if let Some(hello) = &mut self.hello {
-            hello.append(&output.filled()[filled_before..]);
         }
         Poll::Ready(Ok(()))
     }

@@ -30,6 +30,9 @@ use super::{
 
 const HEADER_BYTES: usize = ID_BYTES + NONCE_LEN;
 
+/// The bytes of a `NewSessionTicket` message besides its ticket. TLS 1.2 needs fewer.
+const MESSAGE_OVERHEAD_BYTES: usize = 49;
+
 /// Decrypts and encrypts the tickets of one handshake.
 pub(super) struct Ticketer {
     tls: Tls,
@@ -39,6 +42,9 @@ pub(super) struct Ticketer {
     /// The session's key. A resumed session gets its next ticket under the key of its last, so that a
     /// chain of resumptions ends with that key.
     key: Mutex<Option<Arc<TicketKey>>>,
+    /// The record size that the client has asked for. A ticket holds the client's chain, and is
+    /// omitted if it exceeds that size, because small devices cannot join a split message.
+    record_bytes_max: Option<u16>,
     has_issued: AtomicBool,
 }
 
@@ -73,7 +79,11 @@ fn cipher(key: &TicketKey) -> Option<LessSafeKey> {
 // === impl Ticketer ===
 
 impl Ticketer {
-    pub(super) fn new(acceptor: &TlsAcceptor, trust: &Digest) -> Self {
+    pub(super) fn new(
+        acceptor: &TlsAcceptor,
+        trust: &Digest,
+        record_bytes_max: Option<u16>,
+    ) -> Self {
         let shared = &acceptor.tls.0;
         let rule = [acceptor.client_certificate as u8];
         let scope: [&[u8]; 3] = [trust.as_ref(), &rule, acceptor.listener.as_bytes()];
@@ -82,6 +92,7 @@ impl Ticketer {
             keys: shared.ticket_keys.load_full(),
             scope: scope.concat(),
             key: Mutex::new(None),
+            record_bytes_max,
             has_issued: AtomicBool::new(false),
         }
     }
@@ -107,10 +118,17 @@ impl ProducesTickets for Ticketer {
     }
 
     fn encrypt(&self, plain: &[u8]) -> Option<Vec<u8>> {
+        let ticket_bytes = HEADER_BYTES + plain.len() + MAX_TAG_LEN;
+        if let Some(record_bytes_max) = self.record_bytes_max
+            && MESSAGE_OVERHEAD_BYTES + ticket_bytes > usize::from(record_bytes_max)
+        {
+            return None;
+        }
+
         let key = self.session_key();
         let mut nonce = [0; NONCE_LEN];
         self.tls.0.env.random.fill(&mut nonce);
-        let mut ticket = Vec::with_capacity(HEADER_BYTES + plain.len() + MAX_TAG_LEN);
+        let mut ticket = Vec::with_capacity(ticket_bytes);
         ticket.extend_from_slice(&key.id);
         ticket.extend_from_slice(&nonce);
         ticket.extend_from_slice(plain);

@@ -18,7 +18,7 @@ use openssl::{
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::Session;
-use crate::tls::{TlsError, stream::TlsStream};
+use crate::tls::{TlsError, client_hello::ClientHello, stream::TlsStream};
 
 /// `X509_V_ERR_IP_ADDRESS_MISMATCH` of `x509_vfy.h`.
 const IP_ADDRESS_MISMATCH: i32 = 64;
@@ -103,7 +103,7 @@ impl OpensslClient {
             is_valid
         });
         ssl.set_connect_state();
-        let session = Session::handshake(ssl, socket).await?;
+        let session = Session::handshake(ssl, socket, ClientHello::default()).await?;
         Ok(Box::new(TlsStream::new(session, None)))
     }
 }

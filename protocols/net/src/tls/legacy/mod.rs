@@ -38,7 +38,9 @@ use rustls::{CertificateError, pki_types::CertificateDer};
 pub use self::client::OpensslClient;
 pub(super) use self::{psk::PreSharedKeys, session::Session};
 use super::{
-    ClientCertificate, SESSIONS_MAX, rejected,
+    ClientCertificate, SESSIONS_MAX,
+    client_hello::ClientHello,
+    rejected,
     revocation::{CertificateId, Revocations},
 };
 
@@ -71,6 +73,10 @@ pub(super) struct Certified {
 pub(super) struct Contexts {
     /// One context each for no, a requested and a required client certificate.
     by_rule: [SslContext; 3],
+    /// The contexts for a requested and a required certificate of a client that asks for small
+    /// records. A ticket holds the client's certificate and may exceed such a record, so these contexts
+    /// keep the sessions in their cache.
+    without_tickets: [SslContext; 2],
     authorities: Vec<X509>,
     issuers: Arc<Issuers>,
 }
@@ -192,8 +198,9 @@ impl Contexts {
             .map(|der| X509::from_der(der))
             .collect::<Result<Vec<_>, _>>()?;
 
-        let context = |mode: SslVerifyMode| -> Result<SslContext, ErrorStack> {
+        let context = |mode: SslVerifyMode, more: SslOptions| -> Result<SslContext, ErrorStack> {
             let mut builder = builder(options, certified)?;
+            builder.set_options(more);
             if options.psk_file.is_some() {
                 serve_keys(&mut builder, keys.clone())?;
             }
@@ -216,13 +223,21 @@ impl Contexts {
             Ok(builder.build())
         };
 
+        let requested = SslVerifyMode::PEER;
+        let required = requested | SslVerifyMode::FAIL_IF_NO_PEER_CERT;
         let by_rule = [
-            context(SslVerifyMode::NONE)?,
-            context(SslVerifyMode::PEER)?,
-            context(SslVerifyMode::PEER | SslVerifyMode::FAIL_IF_NO_PEER_CERT)?,
+            context(SslVerifyMode::NONE, SslOptions::empty())?,
+            context(requested, SslOptions::empty())?,
+            context(required, SslOptions::empty())?,
         ];
+        let without_tickets = [
+            context(requested, SslOptions::NO_TICKET)?,
+            context(required, SslOptions::NO_TICKET)?,
+        ];
+
         Ok(Self {
             by_rule,
+            without_tickets,
             authorities,
             issuers,
         })
@@ -233,15 +248,18 @@ impl Contexts {
         &self,
         rule: ClientCertificate,
         socket: Box<dyn Stream>,
+        hello: ClientHello,
     ) -> io::Result<(Session, Proof)> {
-        let context = match rule {
-            ClientCertificate::None => &self.by_rule[0],
-            ClientCertificate::Requested => &self.by_rule[1],
-            ClientCertificate::Required => &self.by_rule[2],
+        let context = match (rule, hello.record_bytes_max) {
+            (ClientCertificate::None, _) => &self.by_rule[0],
+            (ClientCertificate::Requested, None) => &self.by_rule[1],
+            (ClientCertificate::Required, None) => &self.by_rule[2],
+            (ClientCertificate::Requested, Some(_)) => &self.without_tickets[0],
+            (ClientCertificate::Required, Some(_)) => &self.without_tickets[1],
         };
         let mut ssl = Ssl::new(context)?;
         ssl.set_accept_state();
-        let session = Session::handshake(ssl, socket).await?;
+        let session = Session::handshake(ssl, socket, hello).await?;
         let invalid = |error: rustls::Error| io::Error::new(io::ErrorKind::InvalidData, error);
         match self.proof(session.ssl()) {
             None => Err(invalid(CertificateError::BadEncoding.into())),

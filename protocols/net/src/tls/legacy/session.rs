@@ -1,6 +1,7 @@
 //! Runs OpenSSL on an asynchronous socket. An idle session holds no buffer.
 
 use std::{
+    collections::VecDeque,
     future::poll_fn,
     io::{self, IoSlice, Read, Write},
     pin::Pin,
@@ -17,7 +18,10 @@ use openssl::{
 use rustls::{CertificateError, OtherError};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::tls::records::{self, RecordBuffer, RecordWriter, WRITE_BYTES_MAX};
+use crate::tls::{
+    client_hello::ClientHello,
+    records::{self, RecordBuffer, RecordWriter, WRITE_BYTES_MAX},
+};
 
 /// The plain text of the largest record.
 const RECORD_BYTES: usize = 16 << 10;
@@ -28,12 +32,15 @@ const OUTPUT_BYTES_MAX: usize = 1 << 20;
 /// The plain text of a connection. Writes may stay buffered until a flush.
 pub(in crate::tls) struct Session {
     stream: SslStream<Wire>,
+    record_bytes_max: Option<u16>,
     is_closing: bool,
 }
 
 /// The socket as OpenSSL sees it. Writes are only collected, so OpenSSL never has to repeat one.
 struct Wire {
     socket: Box<dyn Stream>,
+    /// The bytes that were read before OpenSSL took over the socket.
+    ahead: VecDeque<u8>,
     /// The waker of the reading task.
     waker: Waker,
     output: RecordBuffer,
@@ -62,18 +69,24 @@ fn certificate_error(result: X509VerifyResult) -> CertificateError {
 // === impl Session ===
 
 impl Session {
-    /// Does the side of the handshake that `ssl` is set to.
+    /// Does the side of the handshake that `ssl` is set to. On the client's side, `hello` is empty.
     ///
     /// # Errors
     /// `InvalidData` with the TLS error, or the stream has ended.
-    pub(super) async fn handshake(ssl: Ssl, socket: Box<dyn Stream>) -> io::Result<Self> {
+    pub(super) async fn handshake(
+        ssl: Ssl,
+        socket: Box<dyn Stream>,
+        hello: ClientHello,
+    ) -> io::Result<Self> {
         let wire = Wire {
             socket,
+            ahead: hello.received.into(),
             waker: Waker::noop().clone(),
             output: RecordBuffer::default(),
         };
         let mut session = Self {
             stream: SslStream::new(ssl, wire)?,
+            record_bytes_max: hello.record_bytes_max,
             is_closing: false,
         };
         poll_fn(|context| session.poll_handshake(context)).await?;
@@ -143,6 +156,10 @@ impl RecordWriter for Session {
 
         // The slices are joined so that they share TLS records.
         self.stream.write(&records::join(plain))
+    }
+
+    fn record_bytes_max(&self) -> Option<u16> {
+        self.record_bytes_max
     }
 
     fn buffer_and_socket(&mut self) -> (&mut RecordBuffer, &mut dyn Stream) {
@@ -223,6 +240,14 @@ impl Wire {
 
 impl Read for Wire {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        if !self.ahead.is_empty() {
+            let count = self.ahead.read(bytes)?;
+            if self.ahead.is_empty() {
+                self.ahead = VecDeque::new();
+            }
+            return Ok(count);
+        }
+
         let mut buffer = ReadBuf::new(bytes);
         let mut context = Context::from_waker(&self.waker);
         match Pin::new(&mut self.socket).poll_read(&mut context, &mut buffer) {

@@ -11,6 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, ReadBuf};
 
 use super::*;
 use crate::tls::{
+    client_hello::ClientHello,
     configs::Provider,
     stream::{ReadAhead, TLS12_SEPARATE_RECORDS_MAX, TlsStream},
 };
@@ -95,13 +96,16 @@ async fn connect_limited(version: &'static SupportedProtocolVersion) -> (Client,
     let connector = tokio_rustls::TlsConnector::from(world.client(version, None));
 
     let (near, far) = tokio::io::duplex(4096);
+    let hello = ClientHello {
+        received: Vec::new(),
+        record_bytes_max: Some(512),
+    };
     let (client, server) = tokio::join!(
         Box::pin(connector.connect("localhost".try_into().expect("a name"), near)),
-        Box::pin(acceptor.accept(ReadAhead::new(Box::new(far))))
+        Box::pin(acceptor.accept(ReadAhead::new(Box::new(far), hello)))
     );
 
-    let mut session = server.expect("a handshake");
-    session.get_mut().0.record_bytes_max = Some(512);
+    let session = server.expect("a handshake");
     let stream = Box::new(TlsStream::new(session, None));
     (client.expect("a handshake"), stream)
 }

@@ -134,7 +134,7 @@ async fn a_ticket_decrypts_only_unaltered_and_under_its_rule_and_listener() {
     let world = World::new();
     let tls = world.start(files()).await.expect("good files");
     let trust = tls.0.configs.load().trust_digest;
-    let at = |rule, name| Ticketer::new(&tls.acceptor(rule, LONG).named(name), &trust);
+    let at = |rule, name| Ticketer::new(&tls.acceptor(rule, LONG).named(name), &trust, None);
     let own = at(Requested, "a");
     // This session has no server name and no client certificate.
     let session = [0_u8; 8];
