@@ -385,6 +385,12 @@ pub(crate) async fn finish(
         Some(leave) => session.disconnect(leave).await,
         None => drop(session),
     }
+    // The replies to packets that arrived together with a DISCONNECT, even the CONNACK, are still in
+    // the output.
+    if matches!(end, End::Client { .. }) && !output.is_idle() {
+        writable = write_out(context, &mut *stream, &mut output).await;
+    }
+
     // Nothing follows a client's DISCONNECT, so no unread bytes can reset a TCP connection. The
     // other transports have their own closing handshake.
     let is_over = matches!(end, End::Client { .. }) && transport == Transport::Tcp;
