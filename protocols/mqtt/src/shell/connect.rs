@@ -186,6 +186,7 @@ pub(crate) async fn open(
         stream: accepted
             .inspect_err(|rejected| rejected.report(context, address))
             .ok()?,
+        transport,
         input: Input::default(),
         lease: context.env.memory().share(MemoryKind::Login).lease(),
         address,

@@ -7,6 +7,8 @@
 //! A device must hold a whole TLS record, and may have room for little more than one packet. So
 //! with TLS the packets are grouped into chunks of at most [`RECORD_BYTES_MAX`], or of one larger
 //! packet. A write puts an empty slice between the chunks, at which the stream ends its record.
+//!
+//! Over WebSocket, the output puts the header of a frame before each packet.
 
 use std::{
     cell::Cell,
@@ -88,6 +90,7 @@ pub(crate) struct Output {
     sent: PacketTotals,
     /// The size up to which packets share a TLS record. `None` without TLS.
     record_bytes_max: Option<NonZeroU16>,
+    is_websocket: bool,
     /// Whether the stream did not take everything at the last write.
     is_blocked: bool,
 }
@@ -114,15 +117,12 @@ impl Output {
     pub(crate) fn new(transport: Transport) -> Self {
         let record_bytes_max = match transport {
             Transport::Tcp | Transport::WebSocket => None,
-            Transport::Tls => NonZeroU16::new(RECORD_BYTES_MAX),
-            // The first record of a write also holds the header of the frame.
-            Transport::SecureWebSocket => {
-                NonZeroU16::new(RECORD_BYTES_MAX - websocket::FRAME_HEADER_BYTES_MAX)
-            }
+            Transport::Tls | Transport::SecureWebSocket => NonZeroU16::new(RECORD_BYTES_MAX),
         };
 
         Self {
             record_bytes_max,
+            is_websocket: matches!(transport, Transport::WebSocket | Transport::SecureWebSocket),
             ..Self::default()
         }
     }
@@ -164,6 +164,7 @@ impl Output {
     pub(crate) fn discard(&mut self) {
         *self = Self {
             sent: self.sent,
+            is_websocket: self.is_websocket,
             ..Self::default()
         };
     }
@@ -190,12 +191,14 @@ impl Output {
         &mut self.tail
     }
 
-    /// Appends a payload: copied if it is small, shared if it is large.
+    /// Appends the payload that ends a packet: copied if it is small, shared if it is large.
     pub(crate) fn put_payload(&mut self, payload: &Bytes, charge: Option<&PayloadCharge>) {
         if payload.len() < SHARED_BYTES_MIN {
             self.tail().extend_from_slice(payload);
             return;
         }
+
+        self.count_and_frame_packet(payload.len());
         if self.record_bytes_max.is_some() {
             self.separate_packet();
         }
@@ -207,9 +210,10 @@ impl Output {
 
     /// Marks the end of the packet that was just added.
     pub(crate) fn end_packet(&mut self) {
-        let bytes = u32::try_from(self.len() - self.packet_start).unwrap_or(u32::MAX);
-        self.added.count = self.added.count.saturating_add(1);
-        self.added.largest_bytes = self.added.largest_bytes.max(bytes);
+        let has_shared_payload = self.packet_start < self.chunk_bytes;
+        if !has_shared_payload {
+            self.count_and_frame_packet(0);
+        }
 
         if let Some(record_bytes_max) = self.record_bytes_max
             && self.tail.len() > usize::from(record_bytes_max.get())
@@ -222,6 +226,20 @@ impl Output {
         }
 
         self.packet_start = self.len();
+    }
+
+    /// Counts the packet that is being added, and gives it a frame over WebSocket. The packet is the
+    /// end of the tail, and `shared_bytes` that follow.
+    fn count_and_frame_packet(&mut self, shared_bytes: usize) {
+        let start = self.packet_start.saturating_sub(self.chunk_bytes);
+        let bytes = self.tail.len() - start + shared_bytes;
+        if self.is_websocket {
+            websocket::insert_frame_header(&mut self.tail, start, bytes);
+        }
+
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        self.added.count = self.added.count.saturating_add(1);
+        self.added.largest_bytes = self.added.largest_bytes.max(bytes);
     }
 
     /// Moves the earlier packets out of the tail, so that the last packet begins a TLS record.
@@ -476,6 +494,26 @@ mod tests {
 
         let records: Vec<_> = output.waiting().map(<[u8]>::len).collect();
         assert_eq!(records, [512, 2, 511, 513, 4, 2, SHARED_BYTES_MIN, 300]);
+    }
+
+    #[test]
+    fn each_packet_gets_a_frame_whose_header_counts_towards_a_tls_record() {
+        let mut output = Output::new(Transport::SecureWebSocket);
+        for size in [100, 406, 2, 2 + SHARED_BYTES_MIN, 2] {
+            output.tail().extend_from_slice(&[0; 2]);
+            output.put_payload(&Bytes::from(vec![0; size - 2]), None);
+            output.end_packet();
+        }
+
+        let records: Vec<_> = output.waiting().collect();
+        let first = [&[0x82, 100][..], &[0; 100], &[0x82, 126, 1, 150], &[0; 406]].concat();
+        let small = [0x82, 2, 0, 0];
+        let head = [0x82, 126, 16, 2, 0, 0];
+        assert_eq!(
+            records,
+            [&first[..], &small, &head, &[0; SHARED_BYTES_MIN], &small]
+        );
+        assert_eq!((output.added.count, output.added.largest_bytes), (5, 4098));
     }
 
     #[test]

@@ -22,7 +22,7 @@ use crate::{
         packet::PacketType,
     },
     shell::{
-        Context,
+        Context, Transport,
         input::Input,
         output::Output,
         trace::{self, Describe, Tap},
@@ -44,6 +44,7 @@ pub(super) const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 pub(super) struct Handshake<'c> {
     pub(super) context: &'c Context,
     pub(super) stream: Box<dyn Stream>,
+    pub(super) transport: Transport,
     pub(super) input: Input,
     /// The memory for packets beyond [`OWN_BYTES`].
     pub(super) lease: MemoryLease,
@@ -98,12 +99,13 @@ impl Handshake<'_> {
         connect: &Connect,
         challenge: &Auth,
     ) -> Result<Auth, Rejected> {
-        let mut output = Output::default();
+        let mut output = Output::new(self.transport);
         if challenge.encode(&connect.peer(), output.tail()).is_err() {
             let what = "AUTH exceeds the client's maximum packet size";
             let error = DecodeError::new(ReasonCode::PACKET_TOO_LARGE, what);
             return Err(Rejected::of_client(connect, error));
         }
+        output.end_packet();
         self.context.metrics.sent(PacketType::Auth);
         self.tap().sent(challenge);
         let written = poll_fn(|task| output.poll_write_all(&mut *self.stream, task)).await;

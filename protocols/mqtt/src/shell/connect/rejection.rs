@@ -129,9 +129,10 @@ impl Rejected {
             crate::shell::end::reference(context, transport, rules, Some(error.reason), None);
         connack.properties = explanation(error.what, elsewhere.as_deref());
 
-        let mut output = Output::default();
+        let mut output = Output::new(transport);
         let is_answered = connack.encode(&peer, output.tail()).is_ok();
         if is_answered {
+            output.end_packet();
             context.metrics.sent(PacketType::ConnAck);
             tap.sent(&connack);
         }

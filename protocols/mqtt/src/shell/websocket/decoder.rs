@@ -102,6 +102,10 @@ impl Decoder {
         self.closed
     }
 
+    pub(super) fn has_reply(&self) -> bool {
+        self.reply.is_some()
+    }
+
     /// Takes the pending reply. Only the latest of several pings is answered (5.5.3), so a client
     /// cannot make replies pile up.
     pub(super) fn take_reply(&mut self) -> Option<Reply> {

@@ -1,11 +1,16 @@
 //! A WebSocket as a byte stream (RFC 6455; MQTT 5.0, chapter 6).
 //!
-//! Packets may span frames in any way, so frames are decoded as their bytes arrive. A frame is
-//! never buffered whole, and its length is only counted down. Each write becomes one frame. Only
-//! the handshake comes from the library, because the library's framing collects whole messages in
-//! its own buffers.
+//! A client's packets may span frames in any way, so frames are decoded as their bytes arrive. A
+//! frame is never buffered whole, and its length is only counted down. Only the handshake comes
+//! from the library, because the library's framing collects whole messages in its own buffers.
+//!
+//! Each of the server's packets is one whole frame, because clients such as Paho for C handle only
+//! the first packet of a frame. The connection's output adds the headers as it buffers the packets,
+//! which needs no further copy or write. This stream passes those frames on unchanged, and puts its
+//! control frames between them.
 
 mod decoder;
+mod encoder;
 mod handshake;
 mod origin;
 
@@ -19,21 +24,16 @@ use mainstem_env::{Stream, TcpControl};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use decoder::{Decoder, FrameError, Reply};
+use encoder::FramePosition;
+pub(crate) use encoder::insert_frame_header;
 pub(crate) use handshake::upgrade;
 
-/// The first byte of a final binary frame. The server's frames are unmasked.
-const BINARY: u8 = 0x82;
+/// The first bytes of the server's control frames.
 const PONG: u8 = 0x8A;
 const CLOSE: u8 = 0x88;
 
 /// The close status for a connection that ends without a fault.
 const NORMAL_CLOSURE: u16 = 1000;
-
-/// The size of the longest header of a frame from the server.
-pub(super) const FRAME_HEADER_BYTES_MAX: u16 = 10;
-
-/// The number of slices, including the frame's header, up to which a write allocates no memory.
-const INLINE_SLICES: usize = 17;
 
 /// A WebSocket after its handshake, the server's side.
 struct WebSocket {
@@ -41,12 +41,9 @@ struct WebSocket {
     decoder: Decoder,
     /// The bytes that were read together with the handshake.
     ahead: Vec<u8>,
-    /// A frame header or control frame that must be written first. It is already written up to
-    /// `prefix_at`.
-    prefix: Vec<u8>,
-    prefix_at: usize,
-    /// The unwritten payload bytes of the current frame.
-    frame_left: usize,
+    /// The unwritten rest of a control frame, which must be written first.
+    control: Vec<u8>,
+    position: FramePosition,
     close_sent: bool,
     /// Whether a control frame may still be in the buffer of the inner stream, as TLS has one.
     is_reply_unflushed: bool,
@@ -67,9 +64,8 @@ impl WebSocket {
             inner,
             decoder: Decoder::new(frame_bytes_max as u64),
             ahead,
-            prefix: Vec::new(),
-            prefix_at: 0,
-            frame_left: 0,
+            control: Vec::new(),
+            position: FramePosition::BetweenFrames,
             close_sent: false,
             is_reply_unflushed: false,
         }
@@ -102,17 +98,17 @@ impl WebSocket {
         Poll::Ready(Ok((raw, payload)))
     }
 
-    fn has_prefix(&self) -> bool {
-        self.prefix_at < self.prefix.len()
+    /// Whether a control frame may be queued, which must not land inside another frame.
+    fn takes_control(&self) -> bool {
+        self.position == FramePosition::BetweenFrames && self.control.is_empty() && !self.close_sent
     }
 
-    /// Queues a pending control frame, unless that would put it inside another frame.
     fn queue_reply(&mut self) {
-        if self.frame_left > 0 || self.has_prefix() || self.close_sent {
+        if !self.takes_control() {
             return;
         }
         match self.decoder.take_reply() {
-            Some(Reply::Pong(payload)) => self.set_prefix(PONG, &payload),
+            Some(Reply::Pong(payload)) => self.queue_control(PONG, &payload),
             Some(Reply::Close) => self.queue_close(),
             None => {}
         }
@@ -120,64 +116,36 @@ impl WebSocket {
 
     fn queue_close(&mut self) {
         self.close_sent = true;
-        self.set_prefix(CLOSE, &NORMAL_CLOSURE.to_be_bytes());
+        self.queue_control(CLOSE, &NORMAL_CLOSURE.to_be_bytes());
     }
 
-    /// Sets the prefix to a control frame, whose payload is at most 125 bytes.
-    fn set_prefix(&mut self, first: u8, payload: &[u8]) {
+    /// Queues a control frame, whose payload is at most 125 bytes.
+    fn queue_control(&mut self, first: u8, payload: &[u8]) {
+        let header = [first, u8::try_from(payload.len()).unwrap_or(0)];
+        self.control = [&header, payload].concat();
         self.is_reply_unflushed = true;
-        self.prefix.clear();
-        self.prefix_at = 0;
-        self.prefix.push(first);
-        self.prefix.push(u8::try_from(payload.len()).unwrap_or(0));
-        self.prefix.extend_from_slice(payload);
     }
 
-    fn begin_frame(&mut self, bytes: usize) {
-        self.prefix.clear();
-        self.prefix_at = 0;
-        self.prefix.push(BINARY);
-        match bytes {
-            0..=125 => self.prefix.push(bytes as u8),
-            126..=0xFFFF => {
-                self.prefix.push(126);
-                self.prefix.extend_from_slice(&(bytes as u16).to_be_bytes());
-            }
-            _ => {
-                self.prefix.push(127);
-                self.prefix.extend_from_slice(&(bytes as u64).to_be_bytes());
-            }
-        }
-        self.frame_left = bytes;
-    }
-
-    fn wrote_prefix(&mut self, count: usize) {
-        self.prefix_at += count;
-        if !self.has_prefix() {
-            self.prefix = Vec::new();
-            self.prefix_at = 0;
-        }
-    }
-
-    /// Writes the prefix and any pending control frames.
-    fn poll_prefix(&mut self, task: &mut TaskContext<'_>) -> Poll<io::Result<()>> {
+    /// Writes the pending control frames, unless a binary frame is unfinished.
+    fn poll_control(&mut self, task: &mut TaskContext<'_>) -> Poll<io::Result<()>> {
         loop {
             self.queue_reply();
-            let Some(left @ [_, ..]) = self.prefix.get(self.prefix_at..) else {
+            if self.control.is_empty() {
                 return Poll::Ready(Ok(()));
-            };
-            let count = ready!(Pin::new(&mut *self.inner).poll_write(task, left))?;
+            }
+
+            let count = ready!(Pin::new(&mut *self.inner).poll_write(task, &self.control))?;
             if count == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            self.wrote_prefix(count);
+            self.control = self.control.split_off(count);
         }
     }
 
     /// Writes and flushes the replies to control frames. The stream's writer does not know of these
     /// replies, and would not flush them.
     fn poll_replies(&mut self, task: &mut TaskContext<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_prefix(task))?;
+        ready!(self.poll_control(task))?;
         if self.is_reply_unflushed {
             ready!(Pin::new(&mut *self.inner).poll_flush(task))?;
             self.is_reply_unflushed = false;
@@ -185,52 +153,28 @@ impl WebSocket {
         Poll::Ready(Ok(()))
     }
 
-    /// Writes the frame's header and as much of its payload as `data` holds, in one write. Empty
-    /// slices are passed on, because they end TLS records.
-    fn poll_frame(
+    /// Writes frames. Empty slices are passed on, because they end TLS records.
+    fn poll_frames(
         &mut self,
         task: &mut TaskContext<'_>,
-        data: &[IoSlice<'_>],
+        slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let header = self.prefix.get(self.prefix_at..).unwrap_or_default();
-        let mut inline = [IoSlice::new(&[]); INLINE_SLICES];
-        let mut allocated = Vec::new();
-        let slices = if data.len() < INLINE_SLICES {
-            &mut inline[..]
-        } else {
-            allocated.resize(data.len() + 1, IoSlice::new(&[]));
-            &mut allocated[..]
-        };
+        let inner = Pin::new(&mut *self.inner);
+        let mut filled = slices.iter().filter(|slice| !slice.is_empty());
 
-        let mut left = self.frame_left;
-        let payload = data.iter().map_while(|slice| {
-            if left == 0 {
-                return None;
-            }
-            let part = slice.get(..left).unwrap_or(slice);
-            left -= part.len();
-            Some(part)
-        });
-        let parts = (!header.is_empty())
-            .then_some(header)
-            .into_iter()
-            .chain(payload);
-        let mut count = 0;
-        for (slice, part) in slices.iter_mut().zip(parts) {
-            *slice = IoSlice::new(part);
-            count += 1;
+        // A reply that is still pending waits for the end of a frame. Writes to a slow client seldom
+        // end there by themselves.
+        if self.decoder.has_reply()
+            && let Some(first) = filled.next()
+        {
+            let rest_of_frame = first.get(..self.position.known_bytes_left());
+            return inner.poll_write(task, rest_of_frame.unwrap_or(first));
         }
 
-        let slices = slices.get(..count).unwrap_or_default();
-        let header_bytes = header.len();
-        let written = ready!(Pin::new(&mut *self.inner).poll_write_vectored(task, slices))?;
-        if written == 0 {
-            return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+        match slices {
+            [only] => inner.poll_write(task, only),
+            _ => inner.poll_write_vectored(task, slices),
         }
-        let of_header = written.min(header_bytes);
-        self.wrote_prefix(of_header);
-        self.frame_left -= written - of_header;
-        Poll::Ready(Ok(written - of_header))
     }
 }
 
@@ -279,31 +223,26 @@ impl AsyncWrite for WebSocket {
         self.poll_write_vectored(task, &[IoSlice::new(bytes)])
     }
 
-    /// Writes the slices as one frame. Once the frame's header is queued, the caller must offer the
-    /// same bytes again until they are written.
+    /// Writes the slices, which must continue a sequence of binary frames.
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         task: &mut TaskContext<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let socket = self.get_mut();
-        let bytes: usize = slices.iter().map(|slice| slice.len()).sum();
-        if bytes == 0 {
-            return Poll::Ready(Ok(0));
+        ready!(socket.poll_control(task))?;
+        if socket.close_sent {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        loop {
-            if socket.frame_left == 0 {
-                ready!(socket.poll_prefix(task))?;
-                if socket.close_sent {
-                    return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
-                }
-                socket.begin_frame(bytes);
-            }
-            let written = ready!(socket.poll_frame(task, slices))?;
-            if written > 0 {
-                return Poll::Ready(Ok(written));
-            }
+
+        let written = ready!(socket.poll_frames(task, slices))?;
+        let mut left = written;
+        for slice in slices {
+            let part = slice.get(..left).unwrap_or(slice);
+            socket.position.advance(part);
+            left -= part.len();
         }
+        Poll::Ready(Ok(written))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -312,16 +251,16 @@ impl AsyncWrite for WebSocket {
 
     fn poll_flush(self: Pin<&mut Self>, task: &mut TaskContext<'_>) -> Poll<io::Result<()>> {
         let socket = self.get_mut();
-        ready!(socket.poll_prefix(task))?;
+        ready!(socket.poll_control(task))?;
         Pin::new(&mut *socket.inner).poll_flush(task)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, task: &mut TaskContext<'_>) -> Poll<io::Result<()>> {
         let socket = self.get_mut();
-        ready!(socket.poll_prefix(task))?;
-        if socket.frame_left == 0 && !socket.close_sent {
+        ready!(socket.poll_control(task))?;
+        if socket.takes_control() {
             socket.queue_close();
-            ready!(socket.poll_prefix(task))?;
+            ready!(socket.poll_control(task))?;
         }
         Pin::new(&mut *socket.inner).poll_shutdown(task)
     }
