@@ -44,7 +44,8 @@ def start(request):
     with ExitStack() as stack:
 
         def started(count, mode):
-            cluster = SecuredCluster(request.session.directory / f"resumption-{count}-{mode}", count, {"cluster.tls": mode})
+            directory = request.session.directory / f"resumption-{count}-{mode}"
+            cluster = SecuredCluster(directory, count, {"cluster.tls": mode})
             request.session.clusters.append(cluster)
             stack.callback(cluster.kill)
             return cluster.start()
