@@ -57,6 +57,7 @@ brokers:
   podAnnotations: {}
   # Add `limits: {memory: 1Gi}`, or more as docs/tasks/sizing.md says. A node derives its budget for traffic from that limit, and
   # without one from the whole machine. The key mainstem.memory.bytes sets the budget itself.
+  # Without a CPU limit, a pod runs one worker thread for each core that it requests, and at least four.
   resources:
     requests: {cpu: 500m, memory: 1Gi}
   # For clients. Kafka clients only bootstrap here, and then need to resolve the pods' names; see `external` otherwise.
@@ -100,7 +101,7 @@ gateways:
   tolerations: []
   priorityClassName: ""
   podAnnotations: {}
-  # A gateway also derives its budget for traffic from `limits.memory`.
+  # A gateway also derives its budget for traffic from `limits.memory`, and its workers from its CPU limit or request.
   resources:
     requests: {cpu: 500m, memory: 512Mi}
   service:

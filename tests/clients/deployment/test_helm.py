@@ -119,6 +119,29 @@ def test_without_keys_for_the_store_nodes_use_their_role(tmp_path):
     assert pod.effective_config()["mainstem.tier.s3.credentials"] == "environment"
 
 
+@pytest.mark.parametrize(
+    ("resources", "extra", "workers"),
+    [
+        ({}, None, ["4"]),
+        (None, None, ["4"]),
+        ({"requests": {"cpu": 6}}, None, ["6"]),
+        ({"requests": {"cpu": "6.5"}}, None, ["7"]),
+        ({"requests": {"cpu": "8100m"}, "limits": {"memory": "2Gi"}}, None, ["9"]),
+        ({"requests": {"cpu": 6}, "limits": {"cpu": 8}}, None, []),
+        ({"requests": {"cpu": 6}}, "2", ["2"]),
+    ],
+)
+def test_a_pod_without_a_cpu_limit_has_a_worker_for_each_requested_core(resources, extra, workers):
+    values = {"brokers": {"resources": resources}, "gateways": {"replicas": 1, "resources": resources}}
+    if extra:
+        values["extraEnv"] = [{"name": "TOKIO_WORKER_THREADS", "value": extra}]
+
+    brokers, gateways = Release(values).of_kind("StatefulSet")
+    for one in (brokers, gateways):
+        (container,) = one["spec"]["template"]["spec"]["containers"]
+        assert [it["value"] for it in container["env"] if it["name"] == "TOKIO_WORKER_THREADS"] == workers
+
+
 def test_each_role_has_its_own_services_budget_and_volumes(everything):
     for one in everything.of_kind("StatefulSet"):
         labels, pod = one["spec"]["template"]["metadata"]["labels"], one["spec"]["template"]["spec"]

@@ -117,6 +117,23 @@ volumeMounts:
   {{- end }}
 {{- end -}}
 
+{{/*
+The number of workers: the requested cores, rounded up, and at least four. A node would otherwise count all cores of its host.
+Empty with a CPU limit, which the node finds by itself, or if `extraEnv` sets the number.
+*/}}
+{{- define "mainstem.workers" -}}
+{{- $resources := .values.resources | default dict -}}
+{{- $isDecided := ($resources.limits | default dict).cpu -}}
+{{- range .root.Values.extraEnv -}}
+{{- $isDecided = or $isDecided (eq .name "TOKIO_WORKER_THREADS") -}}
+{{- end -}}
+{{- if not $isDecided -}}
+{{- $request := ($resources.requests | default dict).cpu | default 0 | toString -}}
+{{- $cores := divf (trimSuffix "m" $request) (ternary 1000 1 (hasSuffix "m" $request)) -}}
+{{ $cores | ceil | int | max 4 }}
+{{- end -}}
+{{- end -}}
+
 {{/* Variables, unlike flags, also reach the commands of `kubectl exec`. */}}
 {{- define "mainstem.environment" -}}
 - name: POD_NAME
@@ -125,6 +142,10 @@ volumeMounts:
   value: $(POD_NAME).{{ include "mainstem.podDomain" . }}:9092
 - name: MAINSTEM_CLUSTER_ADVERTISE
   value: $(POD_NAME).{{ include "mainstem.podDomain" . }}:9301
+{{- with include "mainstem.workers" . }}
+- name: TOKIO_WORKER_THREADS
+  value: {{ quote . }}
+{{- end }}
 {{- if eq .role "gateway" }}
 - name: MAINSTEM_PROCESS_ROLES
   value: gateway
