@@ -7,7 +7,8 @@
 //! session's record. The owner does nothing if the connecting user may not have the client id.
 //!
 //! ```text
-//! MQTT_SESSIONS call   version, client id, the connecting user unless anonymous   -> version
+//! MQTT_SESSIONS call   version, client id, the connecting user unless anonymous
+//! its response         version, the session's user if the connecting user displaces it
 //! ```
 
 use std::sync::{Arc, Weak};
@@ -27,7 +28,7 @@ use crate::{
     limits::RELEASE_TIMEOUT,
     rules::Standing,
     session::{
-        state::{SessionState, encode},
+        state::{SessionEntry, SessionState, encode},
         store::keeping::is_owner_live,
     },
     types::{ConnectError, Disconnect},
@@ -46,12 +47,20 @@ struct ReleaseRequest<'a> {
     user: Option<User>,
 }
 
-/// The wire encoding of the optional user at the end of a request to release a session. No bytes
-/// mean an anonymous client.
+/// The owner's response, once it has released the session or has declined to.
+struct ReleaseResponse {
+    /// The user from whom the connecting user takes the client id. Always `None` below feature
+    /// level 8.
+    displaced: Option<User>,
+}
+
+/// The wire encoding of the optional user at the end of a request or a response. No bytes mean no
+/// user.
 struct TrailingUser;
 
 layout! {
     struct ReleaseRequest<'a> { client, user with TrailingUser }
+    struct ReleaseResponse { displaced with TrailingUser }
 }
 
 // === impl TrailingUser ===
@@ -114,13 +123,16 @@ impl SessionLifecycle {
             let _ = owners.apply_committed(owners.part_of(client)).await;
             Ok(())
         };
-        displacement.check_stored();
-        try_join(catching_up, self.call_owner(applied, client, user, queued)).await?;
+        try_join(
+            catching_up,
+            self.call_owner(applied, client, user, queued, displacement),
+        )
+        .await?;
 
         let present = owners.claim(client);
         if present != applied {
-            displacement.check_stored();
-            self.call_owner(present, client, user, queued).await?;
+            self.call_owner(present, client, user, queued, displacement)
+                .await?;
         }
         Ok(present)
     }
@@ -132,6 +144,7 @@ impl SessionLifecycle {
         client: &str,
         user: Option<&User>,
         queued: &mut QueuedConnect<'_, '_>,
+        displacement: &mut DisplacementAudit<'_>,
     ) -> Result<(), ConnectError> {
         let is_callable = |claim: &Claim| {
             let image = self.core.image();
@@ -161,8 +174,18 @@ impl SessionLifecycle {
                 let service = Service::MQTT_SESSIONS;
                 peers.call(owner, service, body, RELEASE_TIMEOUT).await
             });
-            if let Ok(Err(error)) = calling.await {
-                tracing::debug!(%owner, %error, "session owner did not release the session; claiming it");
+            match calling.await {
+                Ok(Ok(body)) => {
+                    let response = codec::decode::<ReleaseResponse>(VERSION, &body);
+                    if let Some(user) = response.and_then(|response| response.displaced) {
+                        displacement.record(&user);
+                    }
+                }
+                Ok(Err(error)) => {
+                    tracing::debug!(%owner, %error, "session owner did not release the session; claiming it");
+                }
+                // This node is stopping.
+                Err(_) => {}
             }
         };
 
@@ -177,16 +200,27 @@ impl SessionLifecycle {
         queued.wait_for_release(released_or_lost).await
     }
 
-    /// Gives up a session at another node's request: ends the local connection, and returns when
-    /// the client's publishes, will and session state are stored. Does nothing if `claimant` may
-    /// not have the client id.
-    async fn release_session(self: &Arc<Self>, client: &str, claimant: Option<&User>) {
+    /// Answers another node's request to release the session of `client` to `claimant`.
+    async fn answer_release(
+        self: &Arc<Self>,
+        client: &str,
+        claimant: Option<&User>,
+    ) -> ReleaseResponse {
         // Wait for an acquisition in flight, after which the session has an entry.
         drop(self.sessions.owners.acquiring(client).lock().await);
         let Some(entry) = self.sessions.entries.get(client) else {
-            return;
+            return ReleaseResponse { displaced: None };
         };
 
+        let displaced = self.sessions.displaced_user(&entry.state.lock(), claimant);
+        self.release_session(entry, claimant).await;
+        ReleaseResponse { displaced }
+    }
+
+    /// Gives up a session at another node's request: ends the local connection, and returns when
+    /// the client's publishes, will and session state are stored. Does nothing if `claimant` may
+    /// not have the client id.
+    async fn release_session(self: &Arc<Self>, entry: Arc<SessionEntry>, claimant: Option<&User>) {
         self.drain_connection(&entry, claimant).await;
         let control = entry.control.lock().await;
         {
@@ -227,6 +261,7 @@ impl SessionLifecycle {
             }
         }
 
+        let client = &*entry.client_id;
         let last = |state: &mut SessionState| {
             let mut records = entry.intent_tombstones(&state.unfinished_pubrels());
             records.push(encode::session(client, state));
@@ -245,8 +280,8 @@ async fn reply(lifecycle: Weak<SessionLifecycle>, call: Incoming) -> Reply {
     let ReleaseRequest { client, user } =
         codec::decode(VERSION, &call.body).ok_or_else(malformed)?;
     let lifecycle = lifecycle.upgrade().ok_or_else(stopping)?;
-    lifecycle.release_session(client, user.as_ref()).await;
-    Ok(codec::encode(VERSION, &()))
+    let response = lifecycle.answer_release(client, user.as_ref()).await;
+    Ok(codec::encode(VERSION, &response))
 }
 
 #[cfg(test)]
@@ -256,6 +291,18 @@ mod tests {
     use mainstem_peers::golden::Golden;
 
     use super::*;
+
+    #[test]
+    fn a_response_is_only_the_version_unless_a_user_is_displaced() {
+        let encode = |displaced| codec::encode(VERSION, &ReleaseResponse { displaced });
+        assert_eq!(&encode(None)[..], b"\x01");
+
+        let user = User {
+            principal: Principal("ann".into()),
+            id: None,
+        };
+        assert_eq!(&encode(Some(user))[..], b"\x01\x03ann\0");
+    }
 
     #[test]
     fn golden_session_release() {

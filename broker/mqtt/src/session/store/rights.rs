@@ -38,6 +38,17 @@ impl Sessions {
         }
     }
 
+    /// Returns the user of a session of this node, if a CONNECT of `claimant` takes the client id
+    /// away from that user.
+    pub(crate) fn displaced_user(
+        &self,
+        state: &SessionState,
+        claimant: Option<&User>,
+    ) -> Option<User> {
+        let user = state.user()?;
+        (self.standing(state, claimant) == Standing::Displaced).then(|| User::clone(user))
+    }
+
     /// Audits a CONNECT to another user's session, and returns the error for the client.
     pub(crate) fn reject_foreign(&self, caller: &Caller) -> ConnectError {
         if let Some(rules) = &self.rules {
