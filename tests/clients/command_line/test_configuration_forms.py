@@ -96,6 +96,19 @@ def test_an_invalid_number_of_workers_is_rejected(tmp_path, count):
     assert done.returncode == 2 and "TOKIO_WORKER_THREADS must be a number from 1 to 1024" in done.stderr
 
 
+def test_a_node_has_no_more_shards_than_workers(node, monkeypatch):
+    monkeypatch.setenv("TOKIO_WORKER_THREADS", "1")
+    node.start()
+
+    # The partitions spread over all shards, and a shard that is written to has a journal.
+    producer = Producer({"bootstrap.servers": node.bootstrap})
+    for number in range(100):
+        producer.produce(f"topic-{number % 4}", b"value", key=str(number))
+    assert producer.flush(LIMIT_S) == 0
+
+    assert [journal.name for journal in (node.data_dir / "log" / "journal").glob("*.ring")] == ["0.ring"]
+
+
 def test_the_data_of_kafka_is_left_alone(node):
     node.data_dir.mkdir()
     (node.data_dir / "meta.properties").write_text("version=1\n")
