@@ -4,6 +4,7 @@ import contextlib
 import io
 import re
 import socket
+import ssl
 import subprocess
 
 import pytest
@@ -18,16 +19,12 @@ SHARED_RECORD_MAX = 512
 FRAME_HEADER_MAX = 10
 # The bytes that AES-GCM adds to the plain text of a record, by the option of `openssl s_client` for the TLS version.
 ENCRYPTION_OVERHEAD = {"-tls1_2": 24, "-tls1_3": 17}
+UNSECURED = {"mainstem.security.enable": "false", "kafka.listeners": "", "listener.security.protocol.map": "kafka:SSL"}
 
 
 @pytest.fixture(scope="module", params=["rustls", "openssl"])
 def node(request):
-    settings = {
-        "mainstem.security.enable": "false",
-        "kafka.listeners": "",
-        "listener.security.protocol.map": "kafka:SSL",
-        "mqtt.tls.provider": request.param,
-    }
+    settings = UNSECURED | {"mqtt.tls.provider": request.param}
     node = SecuredNode(request.session.directory / f"tls-records-{request.param}", settings)
     request.session.brokers.append(node)
     yield node.start()
@@ -120,3 +117,43 @@ def test_records_end_at_the_size_that_the_client_asks_for(node, listener, versio
                 assert stream.read(len(response)) == response
 
     assert max(data_record_sizes(trace.read_text())) == requested + ENCRYPTION_OVERHEAD[version]
+
+
+def handshake_sizes(node, options, trace):
+    """Logs in, and returns the size of each handshake message that the node has sent, by the message's name."""
+    with s_client(node, "mqtt_tls", [*options, "-msg", "-msgfile", trace]) as device, device.makefile("rb") as stream:
+        device.sendall(connect_packet("handshake"))
+        assert stream.read(4) == packet(0x20, bytes(2))
+
+    messages = re.findall(r"<<< .*, Handshake \[length (\w+)\], (\w+)", trace.read_text())
+    return {name: int(length, 16) for length, name in messages}
+
+
+@pytest.mark.parametrize("version", ["-tls1_2", "-tls1_3"])
+def test_no_ticket_exceeds_the_size_that_the_client_asks_for(node, version, tmp_path):
+    certificate = node.authority.issue(",".join(["CN=pump-1", *[f"OU={'x' * 60}"] * 10]))
+    options = [version, "-cert", certificate]
+
+    assert handshake_sizes(node, options, tmp_path / "unlimited")["NewSessionTicket"] > 1024
+    limited = handshake_sizes(node, [*options, "-maxfraglen", "1024"], tmp_path / "limited")
+    assert limited.get("NewSessionTicket", 0) <= 1024
+
+
+@pytest.mark.parametrize("further", [20, 100, 2000])
+def test_a_request_for_a_certificate_has_all_names_of_the_truststore_or_none(request, further, tmp_path):
+    truststore = tmp_path / "truststore.pem"
+    node = SecuredNode(tmp_path / "node", UNSECURED | {"ssl.truststore.location": truststore})
+    request.session.brokers.append(node)
+
+    # Nobody verifies the signature of a trusted certificate, so copies with other names will do.
+    model = node.authority.issue("O=Plant,CN=device-0000").read_text().partition("-----BEGIN PRIVATE")[0]
+    copies = [ssl.PEM_cert_to_DER_cert(model).replace(b"device-0000", b"device-%04d" % n) for n in range(further)]
+    truststore.write_text(node.ca.read_text() + "".join(map(ssl.DER_cert_to_PEM_cert, copies)))
+
+    node.start()
+    for version in ("-tls1_2", "-tls1_3"):
+        options = [version, "-cert", node.authority.issue("CN=pump-1")]
+        size = handshake_sizes(node, options, tmp_path / version)["CertificateRequest"]
+        # Each of the further names takes 42 bytes.
+        assert size > 20 * 42 if further == 20 else size < 100
+    node.stop()

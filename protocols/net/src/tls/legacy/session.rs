@@ -73,7 +73,7 @@ impl Session {
     ///
     /// # Errors
     /// `InvalidData` with the TLS error, or the stream has ended.
-    pub(super) async fn handshake(
+    pub(in crate::tls) async fn handshake(
         ssl: Ssl,
         socket: Box<dyn Stream>,
         hello: ClientHello,

@@ -7,12 +7,14 @@ use std::{
 };
 
 use mainstem_env::Stream;
+use openssl::ssl::{ExtensionContext, Ssl, SslContext, SslMethod, SslVersion};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, ReadBuf};
 
 use super::*;
 use crate::tls::{
     client_hello::ClientHello,
     configs::Provider,
+    legacy,
     stream::{ReadAhead, TLS12_SEPARATE_RECORDS_MAX, TlsStream},
 };
 
@@ -215,4 +217,59 @@ async fn a_busy_connection_of_tls_1_2_fills_its_records_only_to_the_requested_si
 
     let sizes = sizes_of_write(&mut pair, &[&[1; 600], &[], &[2; 600]]).await;
     assert_eq!(sizes, [512, 512, 176]);
+}
+
+/// A client of OpenSSL that asks for small records with `record_size_limit` alone.
+fn client_with_record_size_limit(version: SslVersion, limit: u16) -> Ssl {
+    let mut builder = SslContext::builder(SslMethod::tls_client()).expect("a context");
+    builder
+        .set_max_proto_version(Some(version))
+        .expect("a version");
+    builder
+        .add_custom_ext(
+            28,
+            ExtensionContext::CLIENT_HELLO,
+            move |_, _, _| Ok(Some(limit.to_be_bytes())),
+            |_, _, _, _| Ok(()),
+        )
+        .expect("an extension that OpenSSL does not know");
+
+    let mut ssl = Ssl::new(&builder.build()).expect("a connection");
+    ssl.set_connect_state();
+    ssl
+}
+
+#[tokio::test]
+async fn either_provider_keeps_to_a_record_size_limit() {
+    for openssl in [None, Some(OpensslOptions::default())] {
+        for version in [SslVersion::TLS1_2, SslVersion::TLS1_3] {
+            let world = World::new();
+            let openssl = openssl.clone();
+            let tls = world.start(TlsFiles { openssl, ..files() }).await;
+            let acceptor = tls
+                .expect("good files")
+                .acceptor(ClientCertificate::None, LONG);
+
+            let ssl = client_with_record_size_limit(version, 1501);
+            let (near, far) = tokio::io::duplex(1 << 20);
+            let (client, server) = tokio::join!(
+                Box::pin(legacy::Session::handshake(
+                    ssl,
+                    Box::new(near),
+                    ClientHello::default()
+                )),
+                Box::pin(acceptor.accept(Box::new(far)))
+            );
+            let mut client = client.expect("a handshake");
+            let mut server = server.expect("a handshake").stream;
+
+            server.write_all(&[1; 4000]).await.expect("write");
+            server.flush().await.expect("flush");
+            // A read of OpenSSL returns one record.
+            let mut buffer = vec![0; 4000];
+            for size in [1500, 1500, 1000] {
+                assert_eq!(client.read(&mut buffer).await.expect("read"), size);
+            }
+        }
+    }
 }
