@@ -1,6 +1,9 @@
 """A second cluster on the store of one that may still run."""
 
+import threading
+import uuid
 from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
@@ -56,6 +59,56 @@ def test_a_store_without_its_marker_is_neither_claimed_nor_taken_from_its_owner(
     assert_rejected(tier.command(second, "restore"))
     assert tier.command(owner, "restore").stdout.startswith("present topic=t")
     assert consume(owner, "t", 60) == numbered(60)
+
+
+class BucketBehindDeleteMarkers(BaseHTTPRequestHandler):
+    """A bucket without store.json. Its listing shows another cluster's pack only on the second page."""
+
+    def do_GET(self):
+        if "list-type" not in self.path:
+            self.answer(404, "<Error><Code>NoSuchKey</Code></Error>")
+            return
+
+        if "continuation-token" in self.path:
+            key = f"topics/{uuid.uuid4()}/0/{1:020}-{uuid.uuid4()}.pack"
+            fields = f"<Key>{key}</Key><Size>1</Size><LastModified>2020-01-01T00:00:00Z</LastModified>"
+            page = f"<Contents>{fields}</Contents>"
+        else:
+            page = "<IsTruncated>true</IsTruncated><NextContinuationToken>next</NextContinuationToken>"
+        self.answer(200, f"<ListBucketResult>{page}</ListBucketResult>")
+
+    def do_PUT(self):
+        self.server.written.append(self.path)
+        self.answer(403, "<Error><Code>AccessDenied</Code></Error>")
+
+    def answer(self, status, body):
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(body)))
+        self.send_header("Connection", "close")
+        self.end_headers()
+        self.wfile.write(body.encode())
+
+
+def test_a_store_is_not_claimed_if_the_first_page_of_its_listing_is_empty(make_broker):
+    with ThreadingHTTPServer(("127.0.0.1", 0), BucketBehindDeleteMarkers) as bucket:
+        bucket.written = []
+        threading.Thread(target=bucket.serve_forever, daemon=True).start()
+        settings = {
+            "mainstem.tier.url": f"s3://{tier.BUCKET}",
+            "mainstem.tier.s3.endpoint": f"http://127.0.0.1:{bucket.server_port}",
+            "mainstem.tier.s3.access.key.id": tier.KEY_ID,
+            "mainstem.tier.s3.secret.access.key": tier.SECRET,
+        }
+        node = make_broker("empty-page", tier.QUICK | settings)
+
+        def is_decided():
+            return bucket.written or "has topics of another cluster" in str(node.status()["degraded"])
+
+        until(is_decided, "the node has listed the store", LIMIT_S)
+        node.stop()
+        bucket.shutdown()
+
+    assert bucket.written == []
 
 
 @pytest.mark.long
