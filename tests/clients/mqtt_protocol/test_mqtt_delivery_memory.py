@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.history import Client, create_topic, numbered, produce
+from harness.packet_client import connect_packet, field, packet
 from harness.wait import let_pass, until
 
 MIB = 1 << 20
@@ -31,6 +32,67 @@ def anonymous_mib(node):
 
 def until_returned(node):
     until(lambda: node.metric("mainstem_memory_used_bytes", kind="delivery") == 0, "the share is free again")
+
+
+@pytest.fixture
+def small(make_broker, request):
+    """A node with 3 MiB for delivery, which keeps its paused readers."""
+    node = make_broker(request.node.name, {"mainstem.memory.bytes": 16 * MIB, "mqtt.write.stall.ms": 600_000})
+    yield node
+    node.stop()
+
+
+def never_reading(node, client_id, topic):
+    reader = socket.socket()
+    reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    reader.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)
+    reader.connect(node.mqtt_addresses()[0])
+    reader.sendall(connect_packet(client_id) + packet(0x82, b"\0\1" + field(topic) + b"\0"))
+    assert reader.recv(9, socket.MSG_WAITALL)[-1] == 0
+    return reader
+
+
+def expect_a_whole_batch(node, collector):
+    """The collector gets a thousand messages before it acknowledges any of them."""
+    batch = numbered(0, 1000)
+    Client(node).store("readings/a", batch)
+    assert [collector.hold()[1] for _ in batch] == batch
+
+
+def test_bytes_that_wait_for_paused_readers_leave_a_collector_its_window(small):
+    publisher, collector = Client(small), Client(small, window=1000)
+    assert collector.subscribe("readings/a") == [1]
+
+    with contextlib.ExitStack() as readers:
+        for number in range(150):
+            readers.enter_context(never_reading(small, f"paused-{number}", f"files/{number}"))
+            publisher.store(f"files/{number}", [bytes(30_000)] * 3)
+        until(lambda: small.metric("mainstem_memory_used_bytes", kind="delivery") > 2.5 * MIB, "the share is full")
+
+        expect_a_whole_batch(small, collector)
+
+
+def test_windows_of_paused_readers_leave_a_collector_its_own(small):
+    publisher, collector = Client(small), Client(small, window=1000)
+    readers = [Client(small, window=1000) for _ in range(20)]
+    for reader in readers:
+        assert reader.subscribe("news/a") == [1]
+    publisher.store("news/a", numbered(0, 1000))
+    let_pass(2, "the readers' sockets take what their windows allow")
+
+    assert collector.subscribe("readings/a") == [1]
+    publisher.store("readings/a", [b"first"])
+    assert collector.payloads(1) == [b"first"]
+    expect_a_whole_batch(small, collector)
+
+
+def test_the_cap_on_stalled_queues_leaves_a_new_collector_its_window(make_broker):
+    node = make_broker("delivery-capped", {"mqtt.max.stalled.bytes": 0})
+    collector = Client(node, window=1000)
+    assert collector.subscribe("readings/a") == [1]
+
+    expect_a_whole_batch(node, collector)
+    node.stop()
 
 
 def test_slow_devices_hold_little_of_an_image(make_broker):

@@ -81,14 +81,51 @@ def test_tcp_probes_only_a_device_without_a_keep_alive(nodes, provider, listener
         until(lambda: server_timer(pinging) == "00", "the other connection has no timer")
 
 
+def on_a_slow_line(node, topic, keep_alive=0):
+    """Returns the socket of a subscriber with small buffers, whose will goes to `wills/slow`."""
+    reader = socket.socket()
+    reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
+    reader.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)
+    reader.connect(node.mqtt_addresses()[0])
+
+    connect = connect_packet("slow", keep_alive=keep_alive, will=("wills/slow", b"lost"))
+    reader.sendall(connect + packet(0x82, b"\0\1" + field(topic) + b"\0"))
+    assert reader.recv(9, socket.MSG_WAITALL)[-1] == 0
+    return reader
+
+
+def test_a_large_message_does_not_delay_the_will_of_a_silent_device(make_broker):
+    node = make_broker("silent-device", {"mqtt.write.stall.ms": 600_000})
+    with contextlib.closing(Client(node)) as service:
+        assert service.publish("files/image", bytes(900_000), retain=True) == 0
+        assert service.subscribe("wills/slow") == [1]
+
+        with on_a_slow_line(node, "files/image", keep_alive=1):
+            assert service.message().payload == b"lost"
+    node.wait_metric(1, "mainstem_mqtt_disconnects_total", reason="keep_alive")
+    node.stop()
+
+
+@pytest.mark.long
+def test_a_device_that_takes_a_large_message_slowly_needs_no_ping(make_broker):
+    node = make_broker("slow-download")
+    with contextlib.closing(Client(node)) as service:
+        assert service.publish("files/image", bytes(200_000), retain=True) == 0
+
+    with on_a_slow_line(node, "files/image", keep_alive=3) as reader:
+        # At this rate, the socket becomes writable less often than the keep alive allows.
+        for _ in range(100):
+            assert reader.recv(150)
+            time.sleep(0.1)
+        assert node.metric("mainstem_mqtt_connections") == 1
+
+        node.wait_metric(1, "mainstem_mqtt_disconnects_total", reason="keep_alive")
+    node.stop()
+
+
 def test_the_write_stall_counts_from_the_last_byte_that_the_client_took(make_broker):
     node = make_broker("steady-reader", {"mqtt.write.stall.ms": 2000})
-    with socket.socket() as reader, contextlib.closing(Client(node)) as service:
-        reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
-        reader.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)
-        reader.connect(node.mqtt_addresses()[0])
-        reader.sendall(connect_packet("steady") + packet(0x82, b"\0\1" + field("feed/all") + b"\0"))
-        assert reader.recv(9, socket.MSG_WAITALL)[-1] == 0
+    with on_a_slow_line(node, "feed/all") as reader, contextlib.closing(Client(node)) as service:
         service.store("feed/all", numbered(0, 300, 1000))
         # At this rate, the socket becomes writable less often than the timeout.
         for _ in range(45):

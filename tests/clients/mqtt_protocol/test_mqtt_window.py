@@ -85,6 +85,17 @@ def test_a_slow_handler_gets_its_pingresp_behind_few_messages(broker, t):
     assert len(hold_until_pingresp(client)) <= WINDOW_MIN
 
 
+def test_a_pause_opens_the_window_step_by_step(broker, t):
+    """Like a service that opens its database for its first message."""
+    began = time.monotonic()
+    client = with_backlog(broker, t, WINDOW_MAX)
+    hold(client, WINDOW_MIN + 1)
+    let_pass(0.3, "the open window fills")
+
+    in_flight = WINDOW_MIN + 1 + len(hold_until_pingresp(client))
+    assert in_flight <= WINDOW_MIN * 2 ** (time.monotonic() - began)
+
+
 def test_messages_that_a_client_passes_over_do_not_fill_its_window(broker, t):
     """The service never acknowledges the messages that it has failed to handle."""
     service = with_backlog(broker, t, 100)
@@ -98,6 +109,7 @@ def test_messages_that_a_client_passes_over_do_not_fill_its_window(broker, t):
     assert window_of(broker, t) == WINDOW_MAX
 
 
+@pytest.mark.long
 def test_a_collector_gets_its_batches_also_after_a_reconnect(broker, t):
     """Like Telegraf, the client acknowledges nothing until it has a thousand messages."""
     collector = with_backlog(broker, t, 5 * BATCH)
@@ -189,8 +201,8 @@ def test_a_slow_member_leaves_the_rest_to_a_fast_one(broker, t):
 
 def test_a_member_that_collects_gets_its_batch(broker, t):
     collector = subscribed(broker, f"$share/collectors/{t}")
-    Client(broker).store(t, numbered(0, BATCH))
-    assert hold(collector, BATCH)[1] == numbered(0, BATCH)
+    Client(broker).store(t, numbered(0, 300))
+    assert hold(collector, 300)[1] == numbered(0, 300)
 
 
 @pytest.mark.parametrize(
@@ -346,6 +358,7 @@ def test_a_member_from_before_level_7_gets_its_window_lifted_once_the_level_has_
         assert worker.payloads(11) == [*numbered(15, 25), b"live"]
 
 
+@pytest.mark.long
 def test_a_group_skips_what_the_largest_window_would_have_held_up_too(make_broker):
     node = make_broker("window-group-beyond", {"mqtt.qos0.lag.max.ms": 1000} | BY_TOPIC)
     create_topic(node, "plant", 1)

@@ -6,6 +6,7 @@ use mainstem_config::ShareStrategy;
 use mainstem_env::MemoryKind;
 use mainstem_mqtt::Transport;
 use mainstem_tests::mqtt::{connect_with, publish};
+use tokio::io::AsyncWriteExt;
 
 use super::{Client, World};
 
@@ -56,9 +57,9 @@ fn stall_ends(world: &World) -> f64 {
     world.counted("mainstem_mqtt_disconnects_total", "write_stall")
 }
 
-async fn until_a_stall_ends(world: &World) {
+async fn until_one_ends(world: &World, reason: &str) {
     let waiting = async {
-        while stall_ends(world) == 0.0 {
+        while world.counted("mainstem_mqtt_disconnects_total", reason) == 0.0 {
             world.env.sleep(Duration::from_millis(200)).await;
         }
     };
@@ -83,11 +84,25 @@ async fn a_client_that_only_writes_is_closed_after_one_and_a_half_keep_alives() 
     let began = world.env.now();
     store(&world, "plant/a", 1, 5000).await;
     deaf.raw(&mut [0]).await;
-    // The unread PINGRESP behind the message suspends the keep alive itself.
-    deaf.send(&[0xC0, 0]).await;
 
-    until_a_stall_ends(&world).await;
+    while stall_ends(&world) == 0.0 {
+        assert!(world.env.now() - began < Duration::from_secs(400));
+        // The pings keep the client alive, and the last ones may find the connection closed.
+        let _ = deaf.stream.write_all(&[0xC0, 0]).await;
+        world.env.sleep(Duration::from_secs(5)).await;
+    }
     assert!(world.env.now() - began >= Duration::from_secs(180));
+}
+
+#[tokio::test]
+async fn an_unread_reply_does_not_stop_the_keep_alive() {
+    let world = World::hasty(|config| config.mqtt.write_stall_ms = 3_600_000).await;
+    let mut dead = subscriber(&world, "dead", 120, "plant/#", 0).await;
+    store(&world, "plant/a", 1, 5000).await;
+    dead.raw(&mut [0]).await;
+    dead.send(&[0xC0, 0]).await;
+
+    until_one_ends(&world, "keep_alive").await;
 }
 
 #[tokio::test]
@@ -99,8 +114,8 @@ async fn a_pause_ends_once_the_node_lacks_memory_for_delivery() {
     assert_eq!(stall_ends(&world), 0.0);
 
     let delivery = world.env.memory().share(MemoryKind::Delivery);
-    let _held = delivery.take(delivery.bytes_max() / 5 * 4).await;
-    until_a_stall_ends(&world).await;
+    let _held = delivery.take(delivery.bytes_max() / 5 * 3).await;
+    until_one_ends(&world, "write_stall").await;
 }
 
 #[tokio::test]
@@ -125,7 +140,7 @@ async fn a_member_that_waits_gets_the_messages_of_a_blocked_one() {
         store(&world, "plant/a", 10, 1000).await;
 
         receive(&mut other, "plant/a", 10).await;
-        until_a_stall_ends(&world).await;
+        until_one_ends(&world, "write_stall").await;
     }
 }
 

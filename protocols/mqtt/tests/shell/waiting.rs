@@ -18,7 +18,7 @@ use mainstem_broker::{
     security::{BanTarget, NewPassword, Security},
 };
 use mainstem_config::Config;
-use mainstem_env::{BoxFuture, Fs, MemFs, Stream};
+use mainstem_env::{BoxFuture, Env, Fs, MemFs, MemoryKind, Stream};
 use mainstem_mqtt::Transport;
 use mainstem_net::{Bound, Connection, ListenerOptions, NetMetrics, PendingLimit, PendingLogin};
 use mainstem_simulation::metric_sum;
@@ -110,7 +110,8 @@ fn block(world: &World, client_id: &str) -> BoxFuture<'static, ()> {
 }
 
 async fn until_waiting(world: &World, count: u32) {
-    let World { env, registry, .. } = world;
+    // The world's clock may run ahead.
+    let (env, registry) = (Env::real(), &world.registry);
     let reached = async {
         while metric_sum(registry, "mainstem_mqtt_connect_queue", None) != Some(count.into()) {
             env.sleep(Duration::from_millis(5)).await;
@@ -170,6 +171,21 @@ async fn a_login_that_still_holds_after_the_wait_gets_in() {
     let world = World::on(secrets(), 1, secure).await;
     let code = code_after(&world, world.dial(), TOKEN, async |_| {}).await;
     assert_eq!(code, 0);
+}
+
+#[tokio::test]
+async fn a_waiting_connect_holds_no_memory_for_logins() {
+    let world = World::short_of_memory(|config| config.mqtt.connect_timeout_ms = 3_600_000).await;
+    let blocking = block(&world, "device");
+    let mut client = world.dial();
+    client.send(&login(&"t".repeat(8000))).await;
+    until_waiting(&world, 1).await;
+
+    assert_eq!(world.env.memory().share(MemoryKind::Login).used(), 0);
+
+    drop(blocking);
+    let (first, body) = client.packet().await;
+    assert_eq!((first, body[1]), (0x20, 0));
 }
 
 #[tokio::test]
