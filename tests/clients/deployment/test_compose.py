@@ -96,7 +96,7 @@ def test_only_init_has_the_key_of_the_ca_and_renews_with_it(services, tmp_path):
     assert "ca" not in {one["source"] for node in services.values() for one in node["volumes"]}
 
     page = (EXAMPLE / "README.md").read_text()
-    (arguments,) = re.findall(r"^docker compose run --rm --entrypoint mainstem init (.*)", page, re.M)
+    (arguments,) = re.findall(r"^docker compose run --rm --entrypoint=mainstem init (.*)", page, re.M)
     output(shell(f"mainstem {arguments.replace('/data', str(tmp_path / 'ca'))}", tmp_path))
     assert initialised(init, tmp_path)["/secrets/node.pem"] != before["/secrets/node.pem"]
 

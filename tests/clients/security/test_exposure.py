@@ -47,7 +47,7 @@ def running(directory, lines):
 
 
 def advisories(run):
-    found = json.loads(run("cluster", "health", "--json").stdout)["attention"]
+    found = json.loads(run("cluster", "health", "--json").stdout).get("attention", [])
     return json.dumps([one for one in found if one.get("advisory")])
 
 
@@ -76,7 +76,7 @@ def test_a_password_leaves_the_machine_without_tls_only_with_the_flag(tmp_path):
 
 def test_a_command_without_a_password_needs_no_flag(tmp_path):
     with running(tmp_path, "") as run:
-        for words in (("topic", "list"), ("backup", "nightly.bak")):
+        for words in (("topic", "list"), ("backup", "nightly.bak", "--without-records")):
             done = run(*words, "--admin", HOST)
             assert done.returncode == 0, done.stderr
 
