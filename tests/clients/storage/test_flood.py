@@ -4,7 +4,8 @@ import os
 import shutil
 import socket
 import threading
-from contextlib import closing, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
@@ -183,6 +184,27 @@ def test_retained_publishes_wait_too_and_resume_when_the_disk_has_room(node):
             camera.send(camera.publish_packet("camera/state", b"on", retain=True))
             wait_until_held(node, node)
         camera.expect_answers(PUBACK, [1])
+
+
+def test_publishers_that_wait_give_their_memory_to_those_of_other_topics(node):
+    node.stop()
+    node.settings["mainstem.memory.bytes"] = 16 * MIB
+    node.start()
+    with connect(node, "device") as device:
+        for _ in range(50 * MIB // len(PICTURE)):
+            assert device.publish("camera/1", PICTURE) == 0
+    publish(node, "reports/1", b"creates the topic")
+
+    with disk.filled(node, 30 * MIB), ExitStack() as stack, ThreadPoolExecutor(40) as pool:
+        until(lambda: is_held(node), "the topic is held", LIMIT_S)
+        cameras = [stack.enter_context(connect(node, f"camera-{number}")) for number in range(40)]
+        for camera in cameras:
+            pool.submit(camera.send, camera.publish_packet("camera/1", PICTURE))
+        until(lambda: node.metric(REJECTED, reason="no_space") >= 5, "the pictures fill the memory", LIMIT_S)
+
+        publish(node, "reports/1", bytes(100_000))
+        # A publish that keeps its memory is tried 20 times.
+        assert node.metric(REJECTED, reason="no_space") < 10 * len(cameras)
 
 
 def test_a_topic_within_the_share_is_not_held_on_a_nearly_full_disk(node):

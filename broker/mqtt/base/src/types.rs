@@ -85,6 +85,15 @@ pub fn append_error(error: &AppendError) -> PublishError {
     }
 }
 
+// === impl PublishError ===
+
+impl PublishError {
+    /// Whether the append has failed because the disk is full, or nearly full and the topic held.
+    pub fn is_no_space(&self) -> bool {
+        *self == append_error(&AppendError::NoSpace)
+    }
+}
+
 // === impl Rejection ===
 
 impl Rejection {

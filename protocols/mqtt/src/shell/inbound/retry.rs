@@ -22,7 +22,7 @@ use std::{
 };
 
 use mainstem_broker::{PublishError, PublishTicket, Session};
-use mainstem_env::{BoxFuture, Env};
+use mainstem_env::{BoxFuture, Env, MemoryKind};
 
 use super::{ATTEMPT_PAUSE, ATTEMPTS_MAX, Inbound, to_broker_publish};
 use crate::machine::{InboundPublish, Receipt};
@@ -229,12 +229,16 @@ fn is_overtaken<'a>(given: impl Iterator<Item = (&'a str, Outcome)>) -> bool {
 /// Retries a failed PUBLISH until it no longer fails transiently, or the attempts are used up. The
 /// first ticket pauses before its first retry, because the failure has only just happened. Later
 /// tickets follow at once.
+///
+/// A lack of disk space usually outlasts the attempts. So such a PUBLISH is given up at once while
+/// other publishers need its memory, and the client resends it.
 async fn retry_publish(
     session: &Session,
     env: Env,
     publish: InboundPublish,
     is_first: bool,
 ) -> Result<(), PublishError> {
+    let input = env.memory().share(MemoryKind::Input);
     let mut attempts = 1;
     loop {
         if is_first || attempts > 1 {
@@ -246,6 +250,7 @@ async fn retry_publish(
             Err(error) => Err(error),
         };
         match result {
+            Err(error) if error.is_no_space() && input.is_pressed() => return Err(error),
             Err(PublishError::Transient(_)) if attempts < ATTEMPTS_MAX => {}
             result => return result,
         }
