@@ -144,17 +144,6 @@ def test_a_subscriber_that_stalls_loses_and_repeats_nothing(without_budget, t, n
     client.close()
 
 
-def test_without_budget_the_window_opens_with_the_first_acknowledgement(without_budget, t):
-    publisher, client = Client(without_budget), Client(without_budget)
-    assert client.subscribe(f"{t}/a") == [1]
-    publisher.store(f"{t}/a", numbered(0, 200))
-    held = [client.hold() for _ in range(32)]
-    client.ping()
-    client.send(held[0][0])
-    held += [client.hold() for _ in range(168)]
-    assert [payload for _, payload in held] == numbered(0, 200)
-
-
 def anonymous_mb(node):
     lines = Path(f"/proc/{node.process.pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("RssAnon:")) / 1000

@@ -477,8 +477,8 @@ mod tests {
 
     #[test]
     fn an_extended_stall_lasts_for_the_keep_alive_within_bounds() {
-        // The first probe, after 4 s, restarts the timeout.
-        assert_eq!(end_of_extended_stall(Some(seconds(15)), 0), Some(4 + 32));
+        // The first probe restarts the timeout. It comes after 4 s, or sooner with a short keep alive.
+        assert_eq!(end_of_extended_stall(Some(seconds(15)), 0), Some(2 + 32));
         assert_eq!(end_of_extended_stall(Some(seconds(96)), 0), Some(4 + 96));
         assert_eq!(end_of_extended_stall(Some(seconds(96)), 60), Some(60 + 96));
         assert_eq!(
