@@ -30,8 +30,8 @@ use crate::{
 /// of changes to a bounded share of one core.
 const REST_FACTOR: u32 = 3;
 
-/// The interval at which the end of a kept password is compared with the wall clock, which may be
-/// set at any time.
+/// The interval at which the end of a kept password is compared with the uptime, because a sleep does
+/// not count a suspend of the machine.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The reason that a live connection must close.
@@ -66,9 +66,9 @@ struct AdmissionShared {
     audit: Audit,
     numbers: AtomicU64,
     connections: Mutex<BTreeMap<u64, Arc<LiveLogin>>>,
-    /// The earliest wall time at which a connection's kept password ends. `None` if no connection
+    /// The earliest uptime at which a connection's kept password ends. `None` if no connection
     /// uses a kept password.
-    next_expiry_ms: watch::Sender<Option<i64>>,
+    next_expiry: watch::Sender<Option<Duration>>,
 }
 
 struct LiveLogin {
@@ -105,7 +105,7 @@ impl Admission {
             audit: audit.clone(),
             numbers: AtomicU64::new(0),
             connections: Mutex::default(),
-            next_expiry_ms: watch::Sender::new(None),
+            next_expiry: watch::Sender::new(None),
         });
         let revoking = shared.clone().revoke_on_changes();
         let revoking = core.stop.clone().run_until_cancelled_owned(revoking);
@@ -191,7 +191,7 @@ impl AdmissionShared {
         let core = &self.core;
         let mut users = self.users.changes();
         let mut metadata = core.metadata.changes();
-        let mut expiries = self.next_expiry_ms.subscribe();
+        let mut expiries = self.next_expiry.subscribe();
         let mut seen = None;
         loop {
             let state = core.image().security.clone();
@@ -200,12 +200,12 @@ impl AdmissionShared {
             let is_seen = before.is_some_and(|(seen_version, seen_state)| {
                 seen_version == version && bars_no_more(&seen_state, &state)
             });
-            let expiry_ms = *expiries.borrow();
-            let has_expired = expiry_ms.is_some_and(|at_ms| at_ms <= core.env.wall_ms());
+            let expiry = *expiries.borrow();
+            let has_expired = expiry.is_some_and(|at| at <= core.env.uptime());
 
             if !is_seen || has_expired {
                 // The pass finds the next expiry.
-                self.next_expiry_ms.send_replace(None);
+                self.next_expiry.send_replace(None);
                 let began = core.env.now();
                 let all: Vec<_> = self.connections.lock().values().cloned().collect();
                 for live in all {
@@ -214,13 +214,13 @@ impl AdmissionShared {
                 core.env.sleep((core.env.now() - began) * REST_FACTOR).await;
             }
 
-            let expiry_ms = *expiries.borrow_and_update();
+            let expiry = *expiries.borrow_and_update();
             let changed = tokio::select! {
                 biased;
                 changed = users.changed() => changed,
                 changed = metadata.changed() => changed,
                 changed = expiries.changed() => changed,
-                () = self.sleep_towards(expiry_ms) => Ok(()),
+                () = self.sleep_towards(expiry) => Ok(()),
             };
             if changed.is_err() {
                 return;
@@ -228,15 +228,14 @@ impl AdmissionShared {
         }
     }
 
-    /// Sleeps until the wall time `at_ms`, or until the clock should be read again. Without a time,
-    /// sleeps for ever.
-    async fn sleep_towards(&self, at_ms: Option<i64>) {
-        let Some(at_ms) = at_ms else {
+    /// Sleeps until the uptime `at`, or until the uptime should be read again. Without a time, sleeps
+    /// for ever.
+    async fn sleep_towards(&self, at: Option<Duration>) {
+        let Some(at) = at else {
             return std::future::pending().await;
         };
         let env = &self.core.env;
-        let left_ms = at_ms.saturating_sub(env.wall_ms()).max(0);
-        let left = Duration::from_millis(left_ms.unsigned_abs());
+        let left = at.saturating_sub(env.uptime());
         env.sleep(left.min(EXPIRY_CHECK_INTERVAL)).await;
     }
 
@@ -251,19 +250,23 @@ impl AdmissionShared {
             return false;
         };
 
-        match ids.kept {
-            Some((kept, until_ms)) if kept == used && self.core.env.wall_ms() < until_ms => {
-                self.next_expiry_ms.send_if_modified(|next_ms| {
-                    let is_earlier = next_ms.is_none_or(|next_ms| until_ms < next_ms);
-                    if is_earlier {
-                        *next_ms = Some(until_ms);
-                    }
-                    is_earlier
-                });
-                false
+        let Some((_, period)) = ids.kept.filter(|(kept, _)| *kept == used) else {
+            return ids.current != used;
+        };
+        let env = &self.core.env;
+        let Some(left) = period.left(&env.timeline()) else {
+            return true;
+        };
+
+        let expiry = env.uptime().saturating_add(left);
+        self.next_expiry.send_if_modified(|next| {
+            let is_earlier = next.is_none_or(|next| expiry < next);
+            if is_earlier {
+                *next = Some(expiry);
             }
-            _ => ids.current != used,
-        }
+            is_earlier
+        });
+        false
     }
 
     /// Revokes the connection if the user is removed, a ban applies, the certificate is revoked or

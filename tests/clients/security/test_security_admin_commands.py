@@ -211,8 +211,8 @@ def test_imported_users_log_in(secured, tmp_path):
     lines = password_lines(tmp_path, newer) + password_lines(tmp_path, older, "sha512")
     text = "\ufeff" + " \t\r\n\r\n# a comment: with a colon\r\n".join([*lines, lines[0]])
     secured.add_user("legacy", roles=["kept"])
-    for _ in range(2):
-        assert imported(secured, "user", tmp_path / "passwords", text).stdout.startswith("imported 3 users (")
+    for replaced in (" (replaced the password of 1 existing user)", ""):
+        assert imported(secured, "user", tmp_path / "passwords", text).stdout == f"imported 3 users{replaced}\n"
         for name, password in {**newer, **older}.items():
             assert [mqtt_login(secured, name, one) for one in ("wrong", password)] == [BAD_PASSWORD, 0]
     assert users(secured)["legacy"]["roles"] == ["kept"]

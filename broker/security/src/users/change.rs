@@ -20,7 +20,7 @@ use super::{
     ImportedUser, NewPassword, ScramChange, Users,
     credential::{Credentials, generate_password},
     imported::ImportedHash,
-    passwords::ClearPassword,
+    passwords::{ClearPassword, KeepPeriod},
     record::Record,
     store::{Decision, Store},
     validate::{self, ScramEdit, check_name, invalid, unacceptable},
@@ -111,8 +111,12 @@ impl Users {
         roles: Option<Vec<String>>,
         seconds: NonZeroU32,
     ) -> BoxFuture<'a, Result<Option<String>, AdminError>> {
-        let until_ms = self.0.core.env.wall_ms() + i64::from(seconds.get()) * 1000;
-        Box::pin(self.change_password(caller, name, password, roles, Some(until_ms)))
+        let from_ms = self.0.core.env.wall_ms();
+        let period = KeepPeriod {
+            from_ms,
+            until_ms: from_ms + i64::from(seconds.get()) * 1000,
+        };
+        Box::pin(self.change_password(caller, name, password, roles, Some(period)))
     }
 
     /// Whether the feature level lets a change of a password revoke logins, or keep the old password.
@@ -126,7 +130,7 @@ impl Users {
         name: &str,
         password: NewPassword,
         roles: Option<Vec<String>>,
-        keep_until_ms: Option<i64>,
+        keep_period: Option<KeepPeriod>,
     ) -> Result<Option<String>, AdminError> {
         let _: MayAlterCluster = self.0.core.rights(caller).cluster(op::Alter)?;
         check_name(name).map_err(invalid)?;
@@ -134,17 +138,17 @@ impl Users {
 
         let roles = roles.map(validate::roles).transpose()?;
         let password = self.clear_password(password)?;
-        if keep_until_ms.is_some() && password.is_none() {
+        if keep_period.is_some() && password.is_none() {
             return Err(invalid("the old password is kept only beside a new one"));
         }
-        if keep_until_ms.is_some() && !self.tracks_passwords() {
+        if keep_period.is_some() && !self.tracks_passwords() {
             return Err(invalid("keeping the old password needs feature level 8"));
         }
 
         let mut attempts = 1;
         loop {
             let trying =
-                self.try_password(caller, name, password.clone(), roles.clone(), keep_until_ms);
+                self.try_password(caller, name, password.clone(), roles.clone(), keep_period);
             match trying.await {
                 Ok(()) => return Ok(password.and_then(ClearPassword::into_generated)),
                 Err(error)
@@ -166,18 +170,18 @@ impl Users {
         name: &str,
         password: Option<ClearPassword>,
         roles: Option<Vec<String>>,
-        keep_until_ms: Option<i64>,
+        keep_period: Option<KeepPeriod>,
     ) -> Result<(), AdminError> {
         let permit = self.0.core.rights(caller).cluster(op::Alter)?;
         let before = self.stored(name).map(|stored| stored.record);
         let before = before.unwrap_or_default();
         let after = self
-            .with_password(before.clone(), password, keep_until_ms)
+            .with_password(before.clone(), password, keep_period)
             .await?;
 
         let mut resource = describe(name, roles.as_ref());
         if let Some(kept) = &after.kept {
-            let until = rfc3339(kept.until_ms);
+            let until = rfc3339(kept.period.until_ms);
             resource = format!("{resource}, keeping the old password until {until}");
         }
 
@@ -188,7 +192,7 @@ impl Users {
                 let message = format!("someone else is changing the password of user {user}");
                 return Err(AdminError::new(ErrorCode::DuplicateResource, message));
             }
-            if keep_until_ms.is_some() && present.credentials.is_empty() {
+            if keep_period.is_some() && present.credentials.is_empty() {
                 return Err(invalid(format!("user {user} has no password to keep")));
             }
 
@@ -434,7 +438,7 @@ impl Users {
         let env = &self.0.core.env;
         let decide = |edit: &ImportEdit, present: Option<Record>| {
             let mut user = present.unwrap_or_default();
-            let replaces = user.import_hash(&edit.hash, env.wall_ms(), &*env.random);
+            let replaces = user.import_hash(&edit.hash, &env.timeline(), &*env.random);
             edit.replaces.store(replaces, Ordering::Relaxed);
             Ok(Some(user))
         };
@@ -482,7 +486,7 @@ impl Users {
         &self,
         mut user: Record,
         password: Option<ClearPassword>,
-        keep_until_ms: Option<i64>,
+        keep_period: Option<KeepPeriod>,
     ) -> Result<Record, AdminError> {
         let Some(password) = password else {
             user.remove_passwords();
@@ -490,9 +494,9 @@ impl Users {
         };
 
         let env = &self.0.core.env;
-        let (now_ms, random) = (env.wall_ms(), env.random.clone());
+        let (time, random) = (env.timeline(), env.random.clone());
         let derive = move || {
-            user.set_password(&password, keep_until_ms, now_ms, &*random);
+            user.set_password(&password, keep_period, &time, &*random);
             user
         };
         env.blocking("derive credentials", derive)

@@ -255,7 +255,7 @@ impl Users {
     /// A user with only the credentials that log in at this time.
     pub(super) fn for_login(&self, name: &str) -> Option<Stored> {
         let mut user = self.stored(name)?;
-        user.record.expire_kept(self.0.core.env.wall_ms());
+        user.record.expire_kept(&self.0.core.env.timeline());
         Some(user)
     }
 

@@ -17,8 +17,10 @@
 //! SCRAM sends a salt before the client proves anything. So a kept password has the same salts and
 //! iterations as the current one.
 
+use std::time::Duration;
+
 use mainstem_broker_mapping::UserId;
-use mainstem_env::Random;
+use mainstem_env::{Random, Timeline};
 use zeroize::Zeroizing;
 
 use super::{
@@ -38,16 +40,23 @@ pub(super) struct ClearPassword {
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct KeptPassword {
     pub(crate) credentials: Credentials,
-    /// The wall time from which the password is rejected.
-    pub(crate) until_ms: i64,
+    pub(crate) period: KeepPeriod,
+}
+
+/// The time for which a replaced password logs in, in wall times as the clock showed them at its
+/// start. A later step of the clock neither shortens nor lengthens it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct KeepPeriod {
+    pub(super) from_ms: i64,
+    pub(super) until_ms: i64,
 }
 
 /// The ids of a user's passwords.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct PasswordIds {
     pub(crate) current: PasswordId,
-    /// The id of the kept password, and the wall time of its end, which may have passed.
-    pub(crate) kept: Option<(PasswordId, i64)>,
+    /// The id of the kept password, and its period, which may have ended.
+    pub(crate) kept: Option<(PasswordId, KeepPeriod)>,
 }
 
 /// The parts of a stored user that a login session depends on. Never `Debug`.
@@ -69,6 +78,17 @@ impl ClearPassword {
     }
 }
 
+// === impl KeepPeriod ===
+
+impl KeepPeriod {
+    /// The rest of the period. `None` once it has ended.
+    pub(crate) fn left(self, time: &Timeline) -> Option<Duration> {
+        let due_ms = time.due_ms(self.from_ms, self.until_ms);
+        let left_ms = due_ms.saturating_sub(time.now_ms());
+        (left_ms > 0).then(|| Duration::from_millis(left_ms.unsigned_abs()))
+    }
+}
+
 // === impl Record ===
 
 impl Record {
@@ -83,7 +103,7 @@ impl Record {
             kept: self
                 .kept
                 .as_ref()
-                .map(|kept| (kept.credentials.id, kept.until_ms)),
+                .map(|kept| (kept.credentials.id, kept.period)),
         }
     }
 
@@ -110,20 +130,20 @@ impl Record {
     }
 
     /// Forgets the kept password if its time has ended.
-    pub(super) fn expire_kept(&mut self, now_ms: i64) {
-        self.kept.take_if(|kept| kept.until_ms <= now_ms);
+    pub(super) fn expire_kept(&mut self, time: &Timeline) {
+        self.kept.take_if(|kept| kept.period.left(time).is_none());
     }
 
-    /// Makes `password` the current password, and keeps the replaced one until `keep_until_ms`.
+    /// Makes `password` the current password, and keeps the replaced one for `keep_period`.
     /// This is slow.
     pub(super) fn set_password(
         &mut self,
         password: &ClearPassword,
-        keep_until_ms: Option<i64>,
-        now_ms: i64,
+        keep_period: Option<KeepPeriod>,
+        time: &Timeline,
         random: &dyn Random,
     ) {
-        self.expire_kept(now_ms);
+        self.expire_kept(time);
 
         let text = password.text.as_bytes();
         let known = self.passwords().find(|known| known.is_only_of(text));
@@ -131,7 +151,7 @@ impl Record {
             Some(known) if known.scram.len() == ScramMechanism::VALUES.len() => known.clone(),
             Some(known) => self.rehash(known, text, random),
             None => {
-                let mut new = match keep_until_ms {
+                let mut new = match keep_period {
                     Some(_) => self.credentials.derive_with_same_salts(text, random),
                     None => Credentials::derive(text, random),
                 };
@@ -145,7 +165,7 @@ impl Record {
 
         let old = std::mem::replace(&mut self.credentials, new);
         let old_kept = self.kept.take();
-        let Some(until_ms) = keep_until_ms else {
+        let Some(period) = keep_period else {
             return;
         };
 
@@ -158,7 +178,7 @@ impl Record {
         self.kept = to_keep.map(|credentials| {
             Box::new(KeptPassword {
                 credentials,
-                until_ms,
+                period,
             })
         });
     }
@@ -173,7 +193,7 @@ impl Record {
     }
 
     /// Makes an imported `hash` the current password. Returns whether it replaces another password.
-    pub(super) fn import_hash(&mut self, hash: &str, now_ms: i64, random: &dyn Random) -> bool {
+    pub(super) fn import_hash(&mut self, hash: &str, time: &Timeline, random: &dyn Random) -> bool {
         let mut new = Credentials {
             imported: Some(hash.to_owned()),
             ..Credentials::default()
@@ -183,7 +203,7 @@ impl Record {
             return false;
         }
 
-        self.expire_kept(now_ms);
+        self.expire_kept(time);
         match self.kept.take() {
             Some(kept) if kept.credentials.import_digest() == digest => new = kept.credentials,
             _ => new.id = self.new_password_id(random),
@@ -241,18 +261,21 @@ impl Record {
 
 #[cfg(test)]
 mod tests {
-    use mainstem_env::SeededRandom;
+    use mainstem_env::{ClockStep, ClockSteps, SeededRandom};
 
     use super::{super::imported::tests::SHA512, *};
 
-    const UNTIL_MS: i64 = 1000;
+    const ONE_SECOND: KeepPeriod = KeepPeriod {
+        from_ms: 0,
+        until_ms: 1000,
+    };
 
-    fn set(user: &mut Record, text: &str, keep_until_ms: Option<i64>, random: &dyn Random) {
+    fn set(user: &mut Record, text: &str, keep_period: Option<KeepPeriod>, random: &dyn Random) {
         let password = ClearPassword {
             text: Zeroizing::new(text.to_owned()),
             is_generated: false,
         };
-        user.set_password(&password, keep_until_ms, 0, random);
+        user.set_password(&password, keep_period, &Timeline::at(0), random);
     }
 
     fn id_of(user: &Record, password: &str) -> Option<PasswordId> {
@@ -273,7 +296,7 @@ mod tests {
         let first = id_of(&user, "a").expect("current");
 
         for _ in 0..2 {
-            set(&mut user, "b", Some(UNTIL_MS), &random);
+            set(&mut user, "b", Some(ONE_SECOND), &random);
             assert_eq!(id_of(&user, "a"), Some(first));
             assert_eq!(id_of(&user, "b"), Some(user.credentials.id));
             assert_ne!(user.credentials.id, first);
@@ -288,11 +311,31 @@ mod tests {
     }
 
     #[test]
+    fn a_step_of_the_clock_neither_shortens_nor_lengthens_the_period() {
+        for to_ms in [-1_000_000, 1_000_000] {
+            let steps = ClockSteps::new(
+                vec![ClockStep {
+                    from_ms: 400,
+                    to_ms,
+                }],
+                false,
+            );
+            let left = |after_ms| ONE_SECOND.left(&Timeline::new(to_ms + after_ms, steps.clone()));
+            assert_eq!(left(100), Some(Duration::from_millis(500)));
+            assert_eq!(left(600), None);
+        }
+    }
+
+    #[test]
     fn an_expired_password_is_not_revived() {
         let (mut user, random) = (stored(), SeededRandom::new(2));
         set(&mut user, "a", None, &random);
-        set(&mut user, "b", Some(0), &random);
-        set(&mut user, "b", Some(UNTIL_MS), &random);
+        let ended = KeepPeriod {
+            from_ms: -1000,
+            until_ms: 0,
+        };
+        set(&mut user, "b", Some(ended), &random);
+        set(&mut user, "b", Some(ONE_SECOND), &random);
         assert_eq!(id_of(&user, "a"), None);
     }
 
@@ -312,18 +355,18 @@ mod tests {
     #[test]
     fn an_import_is_recognised_after_its_rehash() {
         let (mut user, random) = (stored(), SeededRandom::new(4));
-        assert!(!user.import_hash(SHA512, 0, &random));
+        assert!(!user.import_hash(SHA512, &Timeline::at(0), &random));
         let id = user.credentials.id;
         let revision = user.clone().revision(Some(id));
 
         user.credentials = user.rehash(&user.credentials, b"correct horse", &random);
         let rehashed = user.clone();
-        assert!(!user.import_hash(SHA512, 0, &random));
+        assert!(!user.import_hash(SHA512, &Timeline::at(0), &random));
         assert!(user == rehashed);
         assert!(rehashed.revision(Some(id)) == revision);
 
         set(&mut user, "other", None, &random);
-        assert!(user.import_hash(SHA512, 0, &random));
+        assert!(user.import_hash(SHA512, &Timeline::at(0), &random));
         assert_ne!(user.credentials.id, id);
     }
 }

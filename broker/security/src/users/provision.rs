@@ -14,7 +14,7 @@ use mainstem_broker_core::{
     rights::{MayAlterCluster, op},
 };
 use mainstem_config::SecurityConfig;
-use mainstem_env::{BoxFuture, Random};
+use mainstem_env::{BoxFuture, Random, Timeline};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -96,7 +96,12 @@ impl PlannedUser {
     }
 
     /// Hashes the password, which is slow. Returns `None` if `before` contradicts the plan.
-    fn write(&self, before: Option<Record>, now_ms: i64, random: &dyn Random) -> Option<UserWrite> {
+    fn write(
+        &self,
+        before: Option<Record>,
+        time: &Timeline,
+        random: &dyn Random,
+    ) -> Option<UserWrite> {
         let is_stored = |password: &[u8]| {
             before.as_ref().is_some_and(|user| {
                 user.credentials.matches_fast(password) || user.credentials.matches(password)
@@ -117,7 +122,7 @@ impl PlannedUser {
                         text: Zeroizing::new(text.to_owned()),
                         is_generated: self.generated,
                     };
-                    user.set_password(&password, None, now_ms, random);
+                    user.set_password(&password, None, time, random);
                 }
                 if !self.roles.is_empty() {
                     user.roles.clone_from(&self.roles);
@@ -210,7 +215,7 @@ impl Users {
                 let writes = part.into_iter().map(|user| {
                     let before = this.stored(&user.name).map(|stored| stored.record);
                     let env = &this.0.core.env;
-                    let write = user.write(before, env.wall_ms(), &*env.random);
+                    let write = user.write(before, &env.timeline(), &*env.random);
                     (user.name, write)
                 });
                 writes.collect::<Vec<_>>()

@@ -8,7 +8,7 @@
 //! its value          u8 version (1 or 2)
 //!                    i64 user id; -1: the offset of this record, which creates the user
 //!                    in version 2: u64 id of the password; u8 1 if a password is kept, else 0
-//!                    with a kept password: u64 its id, i64 the wall time of its end in ms
+//!                    with a kept password: u64 its id, i64 start and i64 end of its period in ms
 //!                    the credentials, and then those of the kept password
 //!                    varint number of roles, and each as text
 //! no value           the user is removed
@@ -37,7 +37,7 @@ use super::{
     credential::{
         Credentials, ITERATIONS, ITERATIONS_MAX, PasswordId, ScramCredential, ScramMechanism,
     },
-    passwords::{KeptPassword, PasswordIds},
+    passwords::{KeepPeriod, KeptPassword, PasswordIds},
 };
 
 const VERSION_1: u8 = 1;
@@ -101,8 +101,8 @@ impl Record {
         if is_version_2 {
             let ids = self.password_ids();
             writer.u64(ids.current.0);
-            writer.optional(ids.kept, |writer, (id, until_ms)| {
-                writer.u64(id.0).i64(until_ms);
+            writer.optional(ids.kept, |writer, (id, period)| {
+                writer.u64(id.0).i64(period.from_ms).i64(period.until_ms);
             });
         }
 
@@ -123,9 +123,9 @@ impl Record {
         let (id, password_ids) = read_ids(&mut reader)?;
         let credentials = read_credentials(&mut reader, password_ids.current)?;
         let kept = match password_ids.kept {
-            Some((kept_id, until_ms)) => Some(Box::new(KeptPassword {
+            Some((kept_id, period)) => Some(Box::new(KeptPassword {
                 credentials: read_credentials(&mut reader, kept_id)?,
-                until_ms,
+                period,
             })),
             None => None,
         };
@@ -217,11 +217,20 @@ fn read_ids(reader: &mut Reader<'_>) -> Option<(Option<UserId>, PasswordIds)> {
         VERSION_1 => PasswordIds::default(),
         VERSION_2 => PasswordIds {
             current: PasswordId(reader.u64()?),
-            kept: reader.optional(|reader| Some((PasswordId(reader.u64()?), reader.i64()?)))?,
+            kept: reader.optional(read_kept)?,
         },
         _ => return None,
     };
     Some((user_id, password_ids))
+}
+
+fn read_kept(reader: &mut Reader<'_>) -> Option<(PasswordId, KeepPeriod)> {
+    let id = PasswordId(reader.u64()?);
+    let period = KeepPeriod {
+        from_ms: reader.i64()?,
+        until_ms: reader.i64()?,
+    };
+    Some((id, period))
 }
 
 fn read_credentials(reader: &mut Reader<'_>, id: PasswordId) -> Option<Credentials> {
@@ -276,7 +285,7 @@ mod tests {
             imported in option::of(".{0,40}"),
             roles in vec(".{1,10}", 0..4),
             version_2 in any::<Option<(u64, bool, Option<[u8; 16]>)>>(),
-            kept_until_ms in any::<Option<i64>>(),
+            period in any::<Option<(i64, i64)>>(),
         ) {
             let scram = ScramMechanism::VALUES.into_iter().zip(salts);
             let scram = scram.filter_map(|(mechanism, salt)| {
@@ -291,9 +300,9 @@ mod tests {
                 shares_id,
                 rehashed_import,
             };
-            let kept = kept_until_ms.map(|until_ms| {
+            let kept = period.map(|(from_ms, until_ms)| {
                 let credentials = Credentials { id: PasswordId(7), ..credentials.clone() };
-                Box::new(KeptPassword { credentials, until_ms })
+                Box::new(KeptPassword { credentials, period: KeepPeriod { from_ms, until_ms } })
             });
             let record = Record { id: id.map(UserId), credentials, kept, roles };
 
@@ -333,12 +342,16 @@ mod tests {
         };
         record.kept = Some(Box::new(KeptPassword {
             credentials: std::mem::replace(&mut record.credentials, new),
-            until_ms: 4,
+            period: KeepPeriod {
+                from_ms: 4,
+                until_ms: 5,
+            },
         }));
-        let parts: [&[u8]; 4] = [
+        let parts: [&[u8]; 5] = [
             b"\x02\0\0\0\0\0\0\x01\x02",
             b"\0\0\0\0\0\0\0\x03",
-            b"\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x04",
+            b"\x01\0\0\0\0\0\0\0\0",
+            b"\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x05",
             b"\x20\x08\x02$6\x01\x01r",
         ];
         assert_eq!(record.encode(), parts.concat());
