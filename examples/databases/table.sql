@@ -1,5 +1,5 @@
 CREATE TABLE readings (
-  device          text NOT NULL,
+  device          text,
   time            timestamptz NOT NULL,
   celsius         double precision NOT NULL,
   kafka_partition integer,

@@ -14,7 +14,7 @@ from released import ROOT
 
 from .brokers import PARTITIONS, Brokers
 from .jvm import LIMIT_S
-from .pipeline import Background, read
+from .pipeline import Background, Writer, read
 from .sinks.fleet import DEVICES, Fleet, now_ms
 from .sinks.postgres import postgres
 from .sinks.programs import COMMANDS, JDBC_CONNECTOR, PASSWORD, RECIPES, Sink, copy_recipes, telegraf
@@ -22,7 +22,8 @@ from .sinks.programs import COMMANDS, JDBC_CONNECTOR, PASSWORD, RECIPES, Sink, c
 SOFTWARE = "Telegraf 1.37.2, chDB 4.4.0, Spark 4.3.0 and Quix Streams 3.28.1"
 CHECKS = (
     "The [database recipes](../tasks/databases.md) through a rolling restart of three nodes: every reading, its device"
-    " and its time, among stray and empty payloads. Telegraf also follows the manual from a secured node to PostgreSQL"
+    " and its time, among stray and empty payloads and records without a key or a value. Telegraf also follows the"
+    " manual from a secured node to PostgreSQL"
 )
 
 PAGE = ROOT / "docs" / "tasks" / "databases.md"
@@ -88,7 +89,7 @@ def expected_rows(records, fleet):
     """A row for each record of a reading. The records must agree with what the devices sent."""
     rows = set()
     for record in records:
-        if record.value.decode() in ("", NAMELESS, *STRAY_PAYLOADS):
+        if record.value is None or record.value.decode() in ("", NAMELESS, *STRAY_PAYLOADS):
             continue
         celsius = json.loads(record.value)["celsius"]
         reading = fleet.readings[celsius]
@@ -96,6 +97,15 @@ def expected_rows(records, fleet):
         rows.add(Row(reading.device, record.timestamp, celsius, (record.partition, record.offset)))
     assert {row.celsius for row in rows} == fleet.readings.keys()
     return rows
+
+
+def produce_incomplete_records(brokers):
+    """A Kafka producer gives each partition a reading without a key, a tombstone, and a record with neither."""
+    writer = Writer(brokers)
+    for partition in range(PARTITIONS):
+        for key, value in [(None, NAMELESS), ("pump-0", None), (None, None)]:
+            writer.send("readings", partition, key=key, value=value)
+    writer.flush()
 
 
 def publish_traps(fleet):
@@ -114,6 +124,7 @@ def test_every_reading_becomes_a_row_through_a_rolling_restart(name, make_cluste
     command = COMMANDS[name]()
     cluster = make_cluster(f"sinks-{name}", 3, QUICK)
     nodes = cluster.brokers()
+    brokers = Brokers(nodes)
     cluster.replicas["readings"] = len(nodes)
     run_block("route add", nodes[0], tmp_path)
     create_table(database)
@@ -125,6 +136,7 @@ def test_every_reading_becomes_a_row_through_a_rolling_restart(name, make_cluste
         sink.until(lambda: sent <= {row.celsius for row in stored_rows(name, database, tmp_path)}, f"rows {moment}")
 
     with Fleet(nodes) as fleet, Sink(command, tmp_path) as sink:
+        produce_incomplete_records(brokers)
         publish_traps(fleet)
         catch_up("behind the stray payloads")
 
@@ -138,7 +150,6 @@ def test_every_reading_becomes_a_row_through_a_rolling_restart(name, make_cluste
         publish_traps(fleet)
         catch_up("with a schema")
 
-        brokers = Brokers(nodes)
         records = read(brokers, "readings")
         expected = expected_rows(records, fleet)
         assert {row.place[0] for row in expected} == set(range(PARTITIONS))
@@ -148,8 +159,9 @@ def test_every_reading_becomes_a_row_through_a_rolling_restart(name, make_cluste
         assert stored_rows(name, database, tmp_path) == expected
 
     # The sink met the empty payloads both times, and the stray payloads only without the schema.
-    payloads = [record.value.decode() for record in records]
+    payloads = [record.value.decode() for record in records if record.value is not None]
     dead_letters = [record.value.decode() for record in read(brokers, "readings.invalid", partitions=1)]
+    assert sum(record.value is None for record in records) == 2 * PARTITIONS
     assert payloads.count("") == 2 * DEVICES
     assert [payloads.count(stray) for stray in STRAY_PAYLOADS] == [DEVICES] * len(STRAY_PAYLOADS)
     assert sorted(dead_letters) == sorted(STRAY_PAYLOADS * DEVICES)
