@@ -1,21 +1,26 @@
-//! The largest message that the remote has accepted on this connection, for each first level.
+//! The largest message that the remote has accepted on this connection, for each topic.
 //!
 //! A remote may limit the size by topic, as Mainstem does with `max.message.bytes`, and MQTT cannot
 //! announce that. So a larger message goes alone, and no later message of its topic can overtake it.
 
 use std::collections::BTreeMap;
 
-use mainstem_broker_mapping::topic::split_first_level;
+use mainstem_record::murmur2;
 
 use crate::outbox::Outgoing;
 
 /// The size that every remote is taken to accept.
 const SAFE_BYTES: usize = 1024;
-/// The most first levels that are remembered. One more starts the table afresh.
-const LEVELS_MAX: usize = 10_000;
+/// The most topics that are remembered. One more starts the table afresh.
+const TOPICS_MAX: usize = 100_000;
 
+/// The sizes by the hash of the topic, so that long topics take no more memory.
 #[derive(Default)]
-pub(super) struct AcceptedSizes(BTreeMap<String, usize>);
+pub(super) struct AcceptedSizes(BTreeMap<i32, usize>);
+
+fn key_of(record: &Outgoing) -> i32 {
+    murmur2(record.order_key().as_bytes())
+}
 
 impl AcceptedSizes {
     /// Whether the remote has yet to show that it takes a message as large as `record`.
@@ -25,9 +30,8 @@ impl AcceptedSizes {
             return false;
         }
 
-        let topic = record.order_key();
-        let (level, _) = split_first_level(&topic);
-        self.0.get(level).is_none_or(|accepted| *accepted < bytes)
+        let accepted = self.0.get(&key_of(record));
+        accepted.is_none_or(|accepted| *accepted < bytes)
     }
 
     /// Notes that the remote has accepted `record`.
@@ -35,12 +39,10 @@ impl AcceptedSizes {
         if !self.is_untried(record) {
             return;
         }
-        if self.0.len() >= LEVELS_MAX {
+        if self.0.len() >= TOPICS_MAX {
             self.0.clear();
         }
 
-        let topic = record.order_key();
-        let (level, _) = split_first_level(&topic);
-        self.0.insert(level.to_owned(), record.body.content_bytes());
+        self.0.insert(key_of(record), record.body.content_bytes());
     }
 }
