@@ -514,6 +514,7 @@ impl Retained {
             source.stop.cancel();
         }
         self.index.write().forget_partition(id);
+        self.outdated.forget_partition(id);
     }
 
     #[doc(hidden)]

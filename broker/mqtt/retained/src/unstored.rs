@@ -24,6 +24,26 @@ use super::{Place, Retained, RetainedEntry, source::Source};
 #[derive(Default)]
 pub(super) struct Outdated(RwLock<BTreeMap<String, Place>>);
 
+// === impl Outdated ===
+
+impl Outdated {
+    fn add(&self, records: Vec<(String, Place)>) {
+        let mut topics = self.0.write();
+        for (topic, place) in records {
+            let latest = topics.entry(topic).or_insert(place);
+            if place.is_after(latest) {
+                *latest = place;
+            }
+        }
+    }
+
+    pub(super) fn forget_partition(&self, id: PartitionId) {
+        self.0.write().retain(|_, place| place.partition != id);
+    }
+}
+
+// === impl Retained ===
+
 impl Retained {
     /// Waits for a limited time until every acknowledged retained message and deletion has an entry.
     ///
@@ -106,7 +126,7 @@ impl Retained {
             let chunk = self.read_unscanned(partition, from, end).await?;
             let found = self.lacking_entries(source.id, &chunk, from);
             count += found.len();
-            self.outdated.0.write().extend(found);
+            self.outdated.add(found);
 
             from = chunk.next;
             tokio::task::yield_now().await;
