@@ -2634,6 +2634,7 @@ components:
               dynamic: {type: object, additionalProperties: {type: string}}}
         silent_nodes: {type: array, items: {type: integer}}
         keeps_role_denies: {type: boolean, description: Whether the Denies of a removed user's roles stay with the name.}
+        removed_with_denies: {type: array, items: {type: string}, description: The removed users that keep such a Deny.}
         created_topic_retention_ms: {type: integer, description: The `mqtt.created.topic.retention.ms` of the node that answers.}
         configs: {type: object, additionalProperties: {type: string}}
         topics: {type: object, additionalProperties: {$ref: '#/components/schemas/StoredTopic'}}
@@ -2804,8 +2805,8 @@ components:
     SetUser:
       description: >-
         Without `password`, `no_password` and `keep_password`, a password is generated. `keep_password` changes only
-        the roles. Absent `roles` stay as they are. Without `verbatim`, a new user is rejected if its name or a role has
-        blanks around it, or its name begins with `User:`, unless that name is in use. A new password ends the connections
+        the roles. Absent `roles` stay as they are. Without `verbatim`, a role or a new user's name is rejected if it has
+        blanks around it, or the name begins with `User:`, unless that name is in use. A new password ends the connections
         that used the old one: at once, or after `keep_old_seconds`, during which both passwords log in.
       type: object
       additionalProperties: false

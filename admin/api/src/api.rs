@@ -87,7 +87,7 @@ pub struct SetUser {
     pub keep_old_seconds: Option<std::num::NonZeroU32>,
     /// If absent, a new user gets no roles, and an existing user's roles stay unchanged.
     pub roles: Option<Vec<String>>,
-    /// Accepts a new user whose name or roles look like [`slips`](crate::slips).
+    /// Accepts roles, and the name of a new user, that look like [`slips`](crate::slips).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub verbatim: bool,
 }

@@ -56,10 +56,17 @@ fn in_resource(acl: &Acl) -> Option<Slip> {
     is_suspect.then(|| Slip::Resource(name.to_owned()))
 }
 
+/// Returns what looks like a slip in the roles that a user is to have.
+pub fn in_roles(roles: &[String]) -> Vec<Slip> {
+    roles.iter().filter_map(|role| in_role(role)).collect()
+}
+
 /// Returns what looks like a slip in the name and the roles of a new user.
 pub fn in_user(name: &str, roles: &[String]) -> Vec<Slip> {
-    let in_roles = roles.iter().filter_map(|role| in_role(role));
-    in_user_name(name).into_iter().chain(in_roles).collect()
+    in_user_name(name)
+        .into_iter()
+        .chain(in_roles(roles))
+        .collect()
 }
 
 /// Returns what looks like a slip in the principal and the resource of an ACL.

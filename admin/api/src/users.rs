@@ -143,6 +143,10 @@ pub(super) async fn passwd(mut call: Call) -> Reply {
         let reason = "keep_password and keep_old_seconds exclude each other";
         return Err(Rejection::Invalid(reason.to_owned()));
     }
+    if !body.verbatim {
+        let found = slips::in_roles(body.roles.as_deref().unwrap_or_default());
+        slips::check(&call, found).await?;
+    }
     if body.keep_password {
         return set_roles(&security, &call.caller, body).await;
     }
@@ -206,7 +210,9 @@ pub(super) async fn retire(mut call: Call) -> Reply {
     let mut retired = admin
         .retire_user(&security, &call.caller, &name, dry_run)
         .await?;
-    retired.warnings = certificate_users::retirement_warnings(&call.admin().node()?.config, &name);
+    let of_certificates =
+        certificate_users::retirement_warnings(&call.admin().node()?.config, &name);
+    retired.warnings.extend(of_certificates);
     Ok(as_json(&retired))
 }
 

@@ -44,6 +44,9 @@ pub struct StoredSetup {
     /// level 8.
     #[serde(default)]
     pub keeps_role_denies: bool,
+    /// The names of the removed users that keep such a Deny.
+    #[serde(default)]
+    pub removed_with_denies: Vec<String>,
     /// All topics except the internal ones.
     pub topics: BTreeMap<String, StoredTopic>,
     pub links: BTreeMap<String, StoredLink>,
@@ -122,6 +125,9 @@ impl Operator {
             configs: image.broker_configs.clone().into_iter().collect(),
             created_topic_retention_ms: Some(config.mqtt.created_topic_retention_ms),
             keeps_role_denies: image.feature_level >= FeatureLevel::V8,
+            removed_with_denies: security
+                .map(|enabled| enabled.users().removed_with_denies())
+                .unwrap_or_default(),
             topics: topics.collect(),
             links: links.collect(),
         })

@@ -139,6 +139,7 @@ def test_the_denies_of_its_roles_stay_with_a_removed_name_until_it_is_added_agai
     assert api.post_status("/users/remove", name=name) == 404
     listed = api.items("/acls/page", user=name)
     assert [acl["permission"] for acl in listed if acl["principal"] == f"Role:{name}"] == ["deny"]
+    assert name in node.cli("export").stderr
 
     node.add_user(name)
     assert granted_by_certificate(node, name) == [True, False]
@@ -167,10 +168,13 @@ def test_at_level_7_no_removal_lifts_a_deny_and_no_ban_is_shortened(make_secured
     assert "user retire" in node.cli("user", "remove", "pump", code=1).stderr
     assert granted_by_certificate(node, "pump") == [False, True]
 
-    node.cli("user", "retire", "pump")
+    assert "loses only its password" in node.cli("user", "retire", "pump").stderr
     api = Api(node)
-    assert api.get("/users")["users"] == []
+    assert api.get("/users")["users"] == [{"name": "pump", "roles": ["pump"], "credentials": []}]
     assert api.post("/bans/add", kind="user", value="pump", seconds=1)["until_ms"] is None
+
+    node.cli("ban", "remove", "user", "pump")
+    assert granted_by_certificate(node, "pump") == [False, True]
     node.stop()
 
 
@@ -233,6 +237,7 @@ def rule(principal, name="mqtt:a/b", resource="topic"):
         ("/users/add", {"name": " "}),
         ("/users/add", {"name": "User:dev-1"}),
         ("/users/add", {"name": "dev-1", "roles": [" held"]}),
+        ("/users/passwd", {"name": "dev-1", "keep_password": True, "roles": ["held "]}),
         ("/users/import", {"users": [{"name": "dev-1 ", "hash": "$6$" + "A" * 16 + "$" + "A" * 86 + "=="}]}),
         ("/bans/add", {"kind": "user", "value": "User:dev-1"}),
         ("/bans/add", {"kind": "user", "value": "\u00a0dev-1"}),

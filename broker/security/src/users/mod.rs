@@ -173,6 +173,12 @@ impl Users {
         self.0.local.table.roles(name, id)
     }
 
+    /// The sorted names of the removed users that keep a Deny of their roles. This passes over all
+    /// users.
+    pub fn removed_with_denies(&self) -> Vec<String> {
+        removed::with_denies(&self.0.core.image(), self.0.local.table.removed_users())
+    }
+
     /// Whether any user has `role`. This passes over all users.
     pub fn has_member(&self, role: &str) -> bool {
         self.0.local.table.has_member(role)

@@ -11,12 +11,14 @@
 //!
 //! The value needs feature level 8. Below that level, a removal that would lift a Deny is rejected.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use mainstem_broker_core::codec::{Reader, Writer};
 use mainstem_metadata::{FeatureLevel, Image};
 
 use super::validate::invalid;
-use crate::{AclFilter, AdminError, BanTarget, Permission};
+use crate::{AclFilter, AdminError, Permission};
 
 /// The first byte of the value, where the value of a user has its version.
 const REMOVED: u8 = 128;
@@ -63,12 +65,6 @@ pub(super) fn value(
         return Ok(Some(encode(roles)));
     }
 
-    // A retired name cannot log in at all.
-    let target = BanTarget::User(name.to_owned());
-    if image.security.is_banned_until(&target, None) {
-        return Ok(None);
-    }
-
     match roles.iter().find(|role| has_deny(image, role)) {
         None => Ok(None),
         Some(role) => Err(invalid(format!(
@@ -77,6 +73,25 @@ pub(super) fn value(
              `mainstem user passwd`"
         ))),
     }
+}
+
+/// Returns the names among the `removed` users that keep a Deny of their roles, sorted.
+pub(super) fn with_denies(image: &Image, removed: Vec<(String, Vec<String>)>) -> Vec<String> {
+    let mut denied_roles: BTreeMap<String, bool> = BTreeMap::new();
+    let mut names = Vec::new();
+    for (name, roles) in removed {
+        let keeps_deny = roles.into_iter().any(|role| {
+            *denied_roles
+                .entry(role)
+                .or_insert_with_key(|role| has_deny(image, role))
+        });
+        if keeps_deny {
+            names.push(name);
+        }
+    }
+
+    names.sort_unstable();
+    names
 }
 
 fn has_deny(image: &Image, role: &str) -> bool {

@@ -107,6 +107,19 @@ impl Table {
         self.with(name, read).unwrap_or_default()
     }
 
+    /// The name and the roles of each removed user that had roles.
+    pub(super) fn removed_users(&self) -> Vec<(String, Vec<String>)> {
+        let mut found = Vec::new();
+        for shard in &self.shards {
+            for entry in &shard.read().entries {
+                if let Some(roles) = removed::decode(entry.value()) {
+                    found.push((String::from_utf8_lossy(entry.name()).into_owned(), roles));
+                }
+            }
+        }
+        found
+    }
+
     /// Whether any user has `role`.
     pub(super) fn has_member(&self, role: &str) -> bool {
         self.shards.iter().any(|shard| {

@@ -184,7 +184,10 @@ impl<'a> Planner<'a> {
             if stored.is_some() {
                 let details = vec![format!("{roles} (was {})", output::list(old))];
                 self.change(Action::Change, Kind::Users, name, Some(*line), details);
-                let body = json!({ "name": name, "roles": item.roles, "keep_password": true });
+                let mut body = json!({ "name": name, "roles": item.roles, "keep_password": true });
+                if !slips::in_roles(&item.roles).is_empty() {
+                    body["verbatim"] = true.into();
+                }
                 self.request(Phase::Users, "/users/passwd", body);
                 continue;
             }

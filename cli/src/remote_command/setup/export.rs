@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, process::ExitCode};
 
+use mainstem_admin_api::user_import::naming;
 use mainstem_broker::{
     operator_api::{
         OnInvalid, SchemaFile, SchemaFormat, SchemaInfo, StoredLink, StoredTopic, config_loss,
@@ -348,7 +349,8 @@ fn with_safe_strings(toml: &str) -> String {
     safe
 }
 
-/// Warns of the bans and revocations, because a cluster that is built from the file lacks them.
+/// Warns of the bans, the revocations and the Denies of removed users, because a cluster that is built
+/// from the file lacks them.
 fn warn_of_omissions(client: &Client, cluster: &Cluster) -> Result<(), CommandError> {
     let revoked = cert::list::revoked_names(client)?;
     if revoked.is_none() {
@@ -377,6 +379,15 @@ fn warn_of_omissions(client: &Client, cluster: &Cluster) -> Result<(), CommandEr
             "the file leaves out {}, so a cluster that is built from it lets those clients in",
             omitted.join(" and ")
         ));
+    }
+
+    let removed = naming(
+        "the file leaves out the Denies that removed users keep, so retire these names on a cluster \
+         that is built from it",
+        &cluster.stored.removed_with_denies,
+    );
+    if let Some(warning) = removed {
+        output::warn(&warning);
     }
     Ok(())
 }
