@@ -11,9 +11,10 @@ def is_reading(value: Any) -> bool:
     return isinstance(value, dict) and type(value.get("celsius")) in (int, float)
 
 
-def to_row(value: Any, key: str, timestamp_ms: int, _headers: Any) -> dict[str, Any]:
+def to_row(value: Any, key: str | None, timestamp_ms: int, _headers: Any) -> dict[str, Any]:
     return {
-        "device": key,
+        # A None in the first row would drop this column from the whole batch.
+        "device": key or "",
         "time": datetime.fromtimestamp(timestamp_ms / 1000, UTC),
         "celsius": value["celsius"],
         "kafka_partition": message_context().partition,
