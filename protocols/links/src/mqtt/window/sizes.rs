@@ -10,7 +10,7 @@ use mainstem_record::murmur2;
 use crate::outbox::Outgoing;
 
 /// The size that every remote is taken to accept.
-const SAFE_BYTES: usize = 1024;
+const SAFE_BYTES: usize = 128;
 /// The most topics that are remembered. One more starts the table afresh.
 const TOPICS_MAX: usize = 100_000;
 
