@@ -329,7 +329,17 @@ impl Credentials {
         }
     }
 
-    /// A digest that changes with any credential, except at the rehash of an imported one.
+    /// The [`Self::import_digest`] that may be stored after a rehash. Without a salt in the hash,
+    /// the digest would let its reader test guesses of the password much faster than SCRAM keys do.
+    pub(super) fn storable_import_digest(&self) -> Option<Tag> {
+        let imported = self.imported.as_deref().map(ImportedHash::parse);
+        if matches!(imported, Some(Ok(hash)) if !hash.is_salted()) {
+            return None;
+        }
+        self.import_digest()
+    }
+
+    /// A digest that changes with any credential, except at the rehash of a salted imported one.
     pub(super) fn fingerprint(&self) -> Tag {
         self.import_digest().unwrap_or_else(|| {
             let keys: Vec<&[u8]> = self.scram.iter().map(|one| &*one.stored_key).collect();

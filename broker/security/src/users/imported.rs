@@ -28,6 +28,8 @@ const TEXT_BYTES_MAX: usize = 512;
 const SALT_BYTES: RangeInclusive<usize> = 8..=128;
 /// EMQX's salts have 4 or 32 bytes, or are empty if the operator disabled salting.
 const EMQX_SALT_BYTES: RangeInclusive<usize> = 0..=128;
+/// The shortest salt that takes longer to guess than a password takes to check against SCRAM keys.
+const SECRET_SALT_BYTES_MIN: usize = 4;
 const SHA512_BYTES: RangeInclusive<usize> = 64..=64;
 const PBKDF2_ITERATIONS: RangeInclusive<u32> = 1..=1_000_000;
 /// The plugin's key length can be set. A shorter hash is a prefix of the whole.
@@ -208,6 +210,11 @@ impl ImportedHash {
         ["$6$", "$7$", "$argon2id$"]
             .into_iter()
             .any(|prefix| text.starts_with(prefix))
+    }
+
+    /// Whether the hash has a salt that cannot be guessed cheaply.
+    pub(super) fn is_salted(&self) -> bool {
+        matches!(self.function, Function::Bcrypt(_)) || self.salt.len() >= SECRET_SALT_BYTES_MIN
     }
 
     /// Whether `password` matches. This is slow.

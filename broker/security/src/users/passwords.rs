@@ -233,7 +233,7 @@ impl Record {
     ) -> Credentials {
         Credentials {
             id: known.id,
-            rehashed_import: known.import_digest(),
+            rehashed_import: known.storable_import_digest(),
             ..self.credentials.derive_with_same_salts(password, random)
         }
     }
@@ -350,6 +350,19 @@ mod tests {
 
         set(&mut user, "b", None, &random);
         assert_ne!(id_of(&user, "b"), first);
+    }
+
+    #[test]
+    fn an_unsalted_hash_leaves_no_digest_after_its_rehash() {
+        // The MD5 of "password".
+        let hash = "$salted$md5$prefix$$X03MO1qnZdYdgyfeuILPmQ==";
+        let (mut user, random) = (stored(), SeededRandom::new(5));
+        user.import_hash(hash, &Timeline::at(0), &random);
+        assert_eq!(id_of(&user, "password"), Some(user.credentials.id));
+
+        let rehashed = user.rehash(&user.credentials, b"password", &random);
+        assert_eq!(rehashed.id, user.credentials.id);
+        assert_eq!(rehashed.rehashed_import, None);
     }
 
     #[test]
