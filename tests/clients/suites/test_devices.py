@@ -1,7 +1,8 @@
 """Client libraries at their defaults, against one node and against Mosquitto. Every message must arrive with the node,
 unless KNOWN_FAILURES has the case. Mosquitto's results are only reported.
 
-The scenarios mostly wait, so all that are selected run side by side, and each test only checks its result.
+The scenarios mostly wait, so all that are selected for one transport run side by side, and each test only checks its
+result.
 """
 
 import os
@@ -15,22 +16,27 @@ import pytest
 from harness.broker import free_ports
 from harness.secured import init
 from released import ROOT
-from suites.devices.libraries import MQTT_LIBRARIES, TLS_LIBRARIES
-from suites.devices.scenarios import BACKLOG, BLOCKED_HANDLER, LARGE_MESSAGES, SLEEP, SLOW_HANDLER, Trial
+from suites.devices.libraries import MQTT_LIBRARIES, TLS_LIBRARIES, WEBSOCKET_LIBRARIES
+from suites.devices.scenarios import BACKLOG, BLOCKED_HANDLER, LARGE_MESSAGES, SLEEP, SLOW_HANDLER, SLOW_START, Trial
 from suites.devices.table import Arrived, Table
 
 SOFTWARE = "Paho for Java, C and Python, MQTT.js, HiveMQ's client, autopaho, BearSSL, Mbed TLS and wolfSSL"
 CHECKS = (
-    "A backlog, a slow and a blocked handler, a sleep right after a publish, and small TLS buffers, on one node and"
-    " on Mosquitto. [Tested libraries](../start/clients.md#tested-libraries) has the versions and the results"
+    "A backlog, slow and blocked handlers and a sleep right after a publish, over TCP, ws and wss and with small TLS"
+    " buffers, on one node and on Mosquitto. [Tested libraries](../start/clients.md#tested-libraries) has the versions"
+    " and the results"
 )
 
 # Debian 12's Mosquitto would be a poor control, because it sends more messages than its in-flight limit allows.
 MOSQUITTO_PEER = ROOT / "bench" / "peers" / "mosquitto-2.1" / "mosquitto21-peer"
+CLIENTS_PAGE = ROOT / "docs" / "start" / "clients.md"
+TESTING_PAGE = ROOT / "docs" / "internals" / "testing.md"
 # The longest scenarios come first, so that they start first.
+MQTT_SCENARIOS = [SLOW_HANDLER, SLOW_START, BLOCKED_HANDLER, BACKLOG, SLEEP]
 TABLES = [
-    Table("MQTT library", MQTT_LIBRARIES, [SLOW_HANDLER, BLOCKED_HANDLER, BACKLOG, SLEEP]),
-    Table("TLS library", TLS_LIBRARIES, [BACKLOG, LARGE_MESSAGES, SLEEP]),
+    Table(CLIENTS_PAGE, "MQTT library", MQTT_LIBRARIES, MQTT_SCENARIOS),
+    Table(TESTING_PAGE, "Over WebSocket", WEBSOCKET_LIBRARIES, MQTT_SCENARIOS),
+    Table(CLIENTS_PAGE, "TLS library", TLS_LIBRARIES, [BACKLOG, LARGE_MESSAGES, SLEEP]),
 ]
 CASES = [(library, scenario) for table in TABLES for scenario in table.scenarios for library in table.libraries]
 # The library's error in each case that fails with the node. docs/start/clients.md gives the remedy.
@@ -41,7 +47,8 @@ KNOWN_FAILURES = {
     ("wolfssl-13", "sleep"): "reading failed: error -425",
 }
 # Dozens of runtimes that start at once would make the libraries' own timeouts expire on a small machine.
-START_INTERVAL_S = 0.5
+START_INTERVAL_S = 1.0
+TRUSTSTORE_PASSWORD = "changeit"
 
 pytestmark = [pytest.mark.default_journals, pytest.mark.default_timers]
 
@@ -56,36 +63,48 @@ def certificates(request):
 
 
 @pytest.fixture(scope="module")
+def trust_variables(certificates):
+    """The environment variables with which OpenSSL, Go, Node.js and Java trust the CA."""
+    ca, truststore = certificates / "ca.pem", certificates / "ca.p12"
+    store = ["-keystore", truststore, "-storepass", TRUSTSTORE_PASSWORD]
+    subprocess.run(["keytool", "-importcert", "-noprompt", "-file", ca, *store], check=True)
+
+    java = f"-Djavax.net.ssl.trustStore={truststore} -Djavax.net.ssl.trustStorePassword={TRUSTSTORE_PASSWORD}"
+    return [f"SSL_CERT_FILE={ca}", f"NODE_EXTRA_CA_CERTS={ca}", f"JAVA_TOOL_OPTIONS={java}"]
+
+
+@pytest.fixture(scope="module")
 def mainstem_ports(make_broker, certificates):
-    """The ports without and with TLS of one node for each TLS provider."""
+    """The port of each transport, of one node for each TLS provider."""
     ports = {}
     for provider in ("rustls", "openssl"):
-        [tls_port] = free_ports(1)
-        settings = {
-            "mqtt.tls.listen": f"127.0.0.1:{tls_port}",
-            "mqtt.tls.provider": provider,
-            "ssl.keystore.location": certificates / "node.pem",
-        }
-        ports[provider] = make_broker(provider, settings).mqtt_port, tls_port
+        further = dict(zip(("tls", "wss"), free_ports(2), strict=True))
+        settings = {f"mqtt.{transport}.listen": f"127.0.0.1:{port}" for transport, port in further.items()}
+        settings |= {"mqtt.tls.provider": provider, "ssl.keystore.location": certificates / "node.pem"}
+        node = make_broker(provider, settings)
+        ports[provider] = {"tcp": node.mqtt_port, "ws": node.ports["mqtt_ws"], **further}
     return ports
 
 
 @pytest.fixture(scope="module")
 def mosquitto_ports(request, certificates):
-    """Mosquitto's ports without and with TLS."""
+    """Mosquitto's port for each transport."""
     directory = request.session.directory / "mosquitto"
-    plain_port, tls_port = free_ports(2)
-    chain_and_key = certificates / "node.pem"
-    tls_listener = [f"listener {tls_port} 127.0.0.1", f"certfile {chain_and_key}", f"keyfile {chain_and_key}"]
+    ports = dict(zip(("tcp", "tls", "ws", "wss"), free_ports(4), strict=True))
+    tls = [f"certfile {certificates / 'node.pem'}", f"keyfile {certificates / 'node.pem'}"]
+    websocket = ["protocol websockets"]
+    listeners = []
+    for transport, options in {"tls": tls, "ws": websocket, "wss": websocket + tls}.items():
+        listeners += [f"listener {ports[transport]} 127.0.0.1", *options]
 
     subprocess.run([MOSQUITTO_PEER, "fetch"], check=True)
-    subprocess.run([MOSQUITTO_PEER, "start", directory, str(plain_port), *tls_listener], check=True)
-    yield plain_port, tls_port
+    subprocess.run([MOSQUITTO_PEER, "start", directory, str(ports["tcp"]), *listeners], check=True)
+    yield ports
     subprocess.run([MOSQUITTO_PEER, "stop", directory], check=True)
 
 
 @pytest.fixture(scope="module")
-def trials(request, certificates, mainstem_ports, mosquitto_ports):
+def trials(request, certificates, trust_variables, mainstem_ports, mosquitto_ports):
     """The trials of each selected case: one against Mainstem, and one against Mosquitto."""
     parameters = [item.callspec.params for item in request.session.items if hasattr(item, "callspec")]
     selected = [(each["library"], each["scenario"]) for each in parameters]
@@ -96,23 +115,25 @@ def trials(request, certificates, mainstem_ports, mosquitto_ports):
         directory = request.session.directory / f"{client_id}-{broker}"
         directory.mkdir()
 
-        plain_port, tls_port = ports
-        if library.tls_provider:
-            return Trial([*commands[library], certificates / "ca.der"], client_id, tls_port, plain_port, directory)
-        return Trial(commands[library], client_id, plain_port, plain_port, directory)
+        port = ports[library.transport]
+        if library.transport == "tls":
+            return Trial([*commands[library], certificates / "ca.der"], client_id, str(port), ports["tcp"], directory)
+
+        path = "" if library.transport == "tcp" else "/mqtt"
+        url = f"{library.transport}://127.0.0.1:{port}{path}"
+        return Trial([*trust_variables, *commands[library]], client_id, url, ports["tcp"], directory)
 
     return {
         (library, scenario): (
-            prepare(library, scenario, "mainstem", mainstem_ports[library.tls_provider or "rustls"]),
+            prepare(library, scenario, "mainstem", mainstem_ports[library.tls_provider]),
             prepare(library, scenario, "mosquitto", mosquitto_ports),
         )
         for library, scenario in selected
     }
 
 
-@pytest.fixture(scope="module")
-def results(trials):
-    """Runs the trials, and returns what has arrived in each case."""
+def run_side_by_side(trials):
+    """Returns what has arrived in each case."""
     futures = {}
     with ThreadPoolExecutor(max_workers=2 * len(trials)) as pool:
         for (library, scenario), pair in trials.items():
@@ -120,6 +141,15 @@ def results(trials):
             time.sleep(START_INTERVAL_S)
 
     return {case: Arrived(*(future.result() for future in pair)) for case, pair in futures.items()}
+
+
+@pytest.fixture(scope="module")
+def results(trials):
+    """Runs the trials. Those of all transports at once would overload a small machine."""
+    arrived = {}
+    for transport in sorted({library.transport for library, _ in trials}):
+        arrived |= run_side_by_side({case: pair for case, pair in trials.items() if case[0].transport == transport})
+    return arrived
 
 
 @pytest.mark.parametrize(("library", "scenario"), CASES, ids=lambda value: value.key)

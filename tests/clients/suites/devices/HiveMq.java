@@ -3,6 +3,7 @@ import com.hivemq.client.mqtt.datatypes.MqttQos;
 import com.hivemq.client.mqtt.mqtt5.Mqtt5BlockingClient;
 import com.hivemq.client.mqtt.mqtt5.Mqtt5Client;
 import com.hivemq.client.mqtt.mqtt5.Mqtt5ClientBuilder;
+import java.net.URI;
 
 /** The driver of HiveMQ's client, with MQTT 5. */
 public class HiveMq extends JavaDriver {
@@ -13,8 +14,8 @@ public class HiveMq extends JavaDriver {
     }
 
     @Override
-    void subscribe(int port, String clientId, boolean isClean) {
-        Mqtt5BlockingClient client = builder(port, clientId)
+    void subscribe(URI url, String clientId, boolean isClean) {
+        Mqtt5BlockingClient client = builder(url, clientId)
                 .addDisconnectedListener(context -> exit(context.getCause()))
                 .buildBlocking();
         client.toAsync().publishes(MqttGlobalPublishFilter.ALL, command -> handle(command.getPayloadAsBytes()));
@@ -27,8 +28,8 @@ public class HiveMq extends JavaDriver {
     }
 
     @Override
-    void wake(int port, String clientId, int number) {
-        Mqtt5BlockingClient client = builder(port, clientId).buildBlocking();
+    void wake(URI url, String clientId, int number) {
+        Mqtt5BlockingClient client = builder(url, clientId).buildBlocking();
         client.connect();
         subscribeToCommands(client, clientId);
 
@@ -40,8 +41,13 @@ public class HiveMq extends JavaDriver {
         client.disconnect();
     }
 
-    private static Mqtt5ClientBuilder builder(int port, String clientId) {
-        return Mqtt5Client.builder().identifier(clientId).serverHost(HOST).serverPort(port);
+    private static Mqtt5ClientBuilder builder(URI url, String clientId) {
+        Mqtt5ClientBuilder builder =
+                Mqtt5Client.builder().identifier(clientId).serverHost(url.getHost()).serverPort(url.getPort());
+        if (!url.getScheme().equals("tcp")) {
+            builder = builder.webSocketConfig().serverPath(url.getPath()).applyWebSocketConfig();
+        }
+        return url.getScheme().equals("wss") ? builder.sslWithDefaultConfig() : builder;
     }
 
     private static void subscribeToCommands(Mqtt5BlockingClient client, String clientId) {

@@ -1,26 +1,26 @@
+import java.net.URI;
 import java.nio.charset.StandardCharsets;
 
 /** What the drivers of the Java libraries share. __init__.py describes the arguments. */
 abstract class JavaDriver {
-    static final String HOST = "127.0.0.1";
     private static final long SLEEP_MS = 200;
 
     /** Returns once the client has subscribed. The library's threads then call {@link #handle}. */
-    abstract void subscribe(int port, String clientId, boolean isClean) throws Exception;
+    abstract void subscribe(URI url, String clientId, boolean isClean) throws Exception;
 
-    abstract void wake(int port, String clientId, int number) throws Exception;
+    abstract void wake(URI url, String clientId, int number) throws Exception;
 
     void run(String[] arguments) throws Exception {
-        int port = Integer.parseInt(arguments[1]);
+        URI url = URI.create(arguments[1]);
         String clientId = arguments[2];
 
         if (arguments[0].equals("receive")) {
-            subscribe(port, clientId, arguments[3].equals("clean"));
+            subscribe(url, clientId, arguments[3].equals("clean"));
             System.out.println("{\"subscribed\": true}");
             Thread.sleep(Long.MAX_VALUE);
         } else {
             for (int number = 0; number < Integer.parseInt(arguments[3]); number++) {
-                wake(port, clientId, number);
+                wake(url, clientId, number);
                 Thread.sleep(SLEEP_MS);
             }
             System.exit(0);

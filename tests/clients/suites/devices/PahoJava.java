@@ -1,3 +1,4 @@
+import java.net.URI;
 import org.eclipse.paho.client.mqttv3.IMqttDeliveryToken;
 import org.eclipse.paho.client.mqttv3.MqttCallback;
 import org.eclipse.paho.client.mqttv3.MqttClient;
@@ -12,19 +13,19 @@ public class PahoJava extends JavaDriver implements MqttCallback {
     }
 
     @Override
-    void subscribe(int port, String clientId, boolean isClean) throws MqttException {
+    void subscribe(URI url, String clientId, boolean isClean) throws MqttException {
         MqttConnectOptions options = new MqttConnectOptions();
         options.setCleanSession(isClean);
 
-        MqttClient client = create(port, clientId);
+        MqttClient client = create(url, clientId);
         client.setCallback(this);
         client.connect(options);
         client.subscribe("commands/" + clientId, 1);
     }
 
     @Override
-    void wake(int port, String clientId, int number) throws MqttException {
-        try (MqttClient client = create(port, clientId)) {
+    void wake(URI url, String clientId, int number) throws MqttException {
+        try (MqttClient client = create(url, clientId)) {
             client.connect();
             client.subscribe("commands/" + clientId, 1);
             client.publish("readings/" + clientId, reading(number), number % 3, false);
@@ -32,8 +33,8 @@ public class PahoJava extends JavaDriver implements MqttCallback {
         }
     }
 
-    private static MqttClient create(int port, String clientId) throws MqttException {
-        return new MqttClient("tcp://" + HOST + ":" + port, clientId);
+    private static MqttClient create(URI url, String clientId) throws MqttException {
+        return new MqttClient(url.toString(), clientId);
     }
 
     @Override

@@ -4,7 +4,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from importlib import metadata
 from pathlib import Path
@@ -31,8 +31,10 @@ class Library:
     install: Callable[[], Installed]
     # What sets this row of the table apart from others of the same library.
     variant: str = ""
-    # The `mqtt.tls.provider` of the node. None if the driver connects without TLS.
-    tls_provider: str | None = None
+    # One of tcp, ws and wss for an MQTT library, and tls for a TLS library.
+    transport: str = "tcp"
+    # The `mqtt.tls.provider` of the node.
+    tls_provider: str = "rustls"
 
 
 def output_of(*command: str, cwd: Path | None = None) -> str:
@@ -80,7 +82,7 @@ def debian(name: str, header: str, package: str, arguments: Sequence[str]) -> In
 
 
 def paho_c() -> Installed:
-    return debian("paho", "MQTTClient.h", "libpaho-mqtt-dev", ["paho.c", "-lpaho-mqtt3c"])
+    return debian("paho", "MQTTClient.h", "libpaho-mqtt-dev", ["paho.c", "-lpaho-mqtt3cs"])
 
 
 def bearssl() -> Installed:
@@ -108,12 +110,17 @@ MQTT_LIBRARIES = [
     Library("hivemq", "HiveMQ MQTT Client", partial(java, "hivemq-mqtt-client", "HiveMq")),
     Library("autopaho", "autopaho for Go", autopaho),
 ]
+WEBSOCKET_LIBRARIES = [
+    replace(library, key=f"{library.key}-{transport}", variant=transport, transport=transport)
+    for transport in ("ws", "wss")
+    for library in MQTT_LIBRARIES
+]
 TLS_LIBRARIES = [
-    Library("bearssl", "BearSSL", bearssl, tls_provider="rustls"),
-    Library("bearssl-openssl", "BearSSL", bearssl, "provider `openssl`", tls_provider="openssl"),
-    Library("mbedtls", "Mbed TLS", mbedtls, tls_provider="rustls"),
-    Library("mbedtls-openssl", "Mbed TLS", mbedtls, "provider `openssl`", tls_provider="openssl"),
-    Library("wolfssl-12", "wolfSSL", wolfssl_tls_12, "TLS 1.2", tls_provider="rustls"),
-    Library("wolfssl-13", "wolfSSL", wolfssl_tls_13, "TLS 1.3", tls_provider="rustls"),
-    Library("wolfssl-13-openssl", "wolfSSL", wolfssl_tls_13, "TLS 1.3, provider `openssl`", tls_provider="openssl"),
+    Library("bearssl", "BearSSL", bearssl, "", "tls"),
+    Library("bearssl-openssl", "BearSSL", bearssl, "provider `openssl`", "tls", "openssl"),
+    Library("mbedtls", "Mbed TLS", mbedtls, "", "tls"),
+    Library("mbedtls-openssl", "Mbed TLS", mbedtls, "provider `openssl`", "tls", "openssl"),
+    Library("wolfssl-12", "wolfSSL", wolfssl_tls_12, "TLS 1.2", "tls"),
+    Library("wolfssl-13", "wolfSSL", wolfssl_tls_13, "TLS 1.3", "tls"),
+    Library("wolfssl-13-openssl", "wolfSSL", wolfssl_tls_13, "TLS 1.3, provider `openssl`", "tls", "openssl"),
 ]

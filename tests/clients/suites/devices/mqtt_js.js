@@ -6,8 +6,7 @@ const mqtt = require('mqtt');
 
 const SLEEP_MS = 200;
 
-const [action, port, clientId, argument] = process.argv.slice(2);
-const url = `mqtt://127.0.0.1:${port}`;
+const [action, url, clientId, argument] = process.argv.slice(2);
 
 function report(event) {
   console.log(JSON.stringify(event));

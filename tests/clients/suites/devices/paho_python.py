@@ -3,11 +3,11 @@
 import json
 import sys
 import time
+from urllib.parse import urlsplit
 
 from paho.mqtt.client import Client, MQTTMessage
 from paho.mqtt.enums import CallbackAPIVersion
 
-HOST = "127.0.0.1"
 SLEEP_S = 0.2
 
 
@@ -21,7 +21,18 @@ def handle(_client: Client, _userdata: object, command: MQTTMessage) -> None:
     report(handled=int(number))
 
 
-def receive(port: int, client_id: str, is_clean: bool) -> None:
+def connect(client: Client, url: str) -> None:
+    parts = urlsplit(url)
+    assert parts.hostname and parts.port
+    if parts.scheme != "tcp":
+        client.transport = "websockets"
+    if parts.scheme == "wss":
+        client.tls_set()
+
+    client.connect(parts.hostname, parts.port)
+
+
+def receive(url: str, client_id: str, is_clean: bool) -> None:
     def subscribe(*_: object) -> None:
         client.subscribe(f"commands/{client_id}", qos=1)
 
@@ -31,13 +42,13 @@ def receive(port: int, client_id: str, is_clean: bool) -> None:
     client.on_disconnect = lambda _client, _userdata, _flags, reason, _properties: print(reason, file=sys.stderr)
     client.on_message = handle
 
-    client.connect(HOST, port)
+    connect(client, url)
     client.loop_forever()
 
 
-def wake(port: int, client_id: str, number: int) -> None:
+def wake(url: str, client_id: str, number: int) -> None:
     client = Client(CallbackAPIVersion.VERSION2, client_id)
-    client.connect(HOST, port)
+    connect(client, url)
     client.loop_start()
 
     client.subscribe(f"commands/{client_id}", qos=1)
@@ -47,12 +58,12 @@ def wake(port: int, client_id: str, number: int) -> None:
     client.loop_stop()
 
 
-def main(action: str, port: str, client_id: str, argument: str) -> None:
+def main(action: str, url: str, client_id: str, argument: str) -> None:
     if action == "receive":
-        receive(int(port), client_id, is_clean=argument == "clean")
+        receive(url, client_id, is_clean=argument == "clean")
     else:
         for number in range(int(argument)):
-            wake(int(port), client_id, number)
+            wake(url, client_id, number)
             time.sleep(SLEEP_S)
 
 

@@ -17,5 +17,11 @@
       <artifactId>hivemq-mqtt-client</artifactId>
       <version>1.4.2</version>
     </dependency>
+    <!-- HiveMQ's client needs this optional dependency for WebSocket. -->
+    <dependency>
+      <groupId>io.netty</groupId>
+      <artifactId>netty-codec-http</artifactId>
+      <version>4.1.140.Final</version>
+    </dependency>
   </dependencies>
 </project>

@@ -22,10 +22,11 @@ PUBLISH_BATCH = 10
 class Trial:
     """One driver against one broker."""
 
+    # The driver's command, which may begin with environment variables as NAME=VALUE.
     command: Sequence[str | Path]
     client_id: str
-    # The listener of the driver, with or without TLS.
-    port: int
+    # The listener of the driver: a URL, or the port for a TLS library.
+    address: str
     # The listener without TLS, for the service at the other end.
     service_port: int
     # Holds the driver's log, and whatever its library stores in the working directory.
@@ -37,7 +38,7 @@ class Trial:
 
     @contextmanager
     def driver(self, action: str, argument: object) -> Iterator[Any]:
-        arguments = [action, str(self.port), self.client_id, str(argument)]
+        arguments = [action, self.address, self.client_id, str(argument)]
         command = ["env", "--chdir", self.directory, *self.command, *arguments]
         driver = Driver(command, self.log_path)
         try:
@@ -74,8 +75,11 @@ def send_commands(trial: Trial, commands: Sequence[bytes]) -> None:
 
 
 def has_subscribed(driver: Any) -> bool:
-    """Waits for the first line of a new driver. False if it has exited instead."""
-    return driver.lines.get(timeout=START_LIMIT_S) is not None
+    """Waits for the first line of a new driver. False if it has exited instead, or never gets that far."""
+    try:
+        return driver.lines.get(timeout=START_LIMIT_S) is not None
+    except queue.Empty:
+        return False
 
 
 def count_handled(driver: Any, total: int, patience_s: float) -> int:
@@ -114,6 +118,13 @@ def slow_handler(trial: Trial, total: int) -> int:
     return deliver(trial, [command(number, size=1000, handler_ms=120) for number in range(total)])
 
 
+def slow_start(trial: Trial, total: int) -> int:
+    """The slow handler also opens its database at the first command. That pause must not bring it all commands."""
+    first = command(0, size=200, handler_ms=2000)
+    others = [command(number, size=200, handler_ms=120) for number in range(1, total)]
+    return deliver(trial, [first, *others])
+
+
 def blocked_handler(trial: Trial, total: int) -> int:
     """The handler returns within a keep alive of 60 s. The commands behind it are more than a socket holds."""
     blocked_s = 40
@@ -146,6 +157,7 @@ def sleep_after_publish(trial: Trial, total: int) -> int:
 
 BACKLOG = Scenario("backlog", "Backlog", 900, backlog)
 SLOW_HANDLER = Scenario("slow", "Slow handler", 900, slow_handler)
+SLOW_START = Scenario("start", "Slow start", 900, slow_start)
 BLOCKED_HANDLER = Scenario("blocked", "Blocked handler", 900, blocked_handler)
 LARGE_MESSAGES = Scenario("large", "Large messages", 20, large_messages)
 SLEEP = Scenario("sleep", "Sleep", 30, sleep_after_publish)

@@ -1,4 +1,4 @@
-"""Writes the results into the tables of docs/start/clients.md."""
+"""Writes the results into tables of the documentation."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -7,8 +7,6 @@ from typing import NamedTuple
 
 from .libraries import Library
 from .scenarios import Scenario
-
-DOCUMENT = Path(__file__).resolve().parents[4] / "docs" / "start" / "clients.md"
 
 
 class Arrived(NamedTuple):
@@ -19,6 +17,7 @@ class Arrived(NamedTuple):
 
 
 class Table(NamedTuple):
+    document: Path
     # The heading of the first column, by which the table is found in the document.
     heading: str
     libraries: Sequence[Library]
@@ -32,10 +31,10 @@ class Table(NamedTuple):
             lines.append(row([label(library), *cells]))
 
         old_table = re.compile(rf"^\| {self.heading} \|.*\n(\|.*\n)*", re.MULTILINE)
-        text, count = old_table.subn("".join(lines), DOCUMENT.read_text())
+        text, count = old_table.subn("".join(lines), self.document.read_text())
         if count != 1:
-            raise ValueError(f"{DOCUMENT} must have one table that begins with '{self.heading}'")
-        DOCUMENT.write_text(text)
+            raise ValueError(f"{self.document} must have one table that begins with '{self.heading}'")
+        self.document.write_text(text)
 
 
 def row(cells: Sequence[str]) -> str:

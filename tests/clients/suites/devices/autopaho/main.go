@@ -25,9 +25,12 @@ func check(err error) {
 	}
 }
 
-func newConfig(port, clientID string) autopaho.ClientConfig {
+func newConfig(address, clientID string) autopaho.ClientConfig {
+	server, err := url.Parse(address)
+	check(err)
+
 	return autopaho.ClientConfig{
-		ServerUrls: []*url.URL{{Scheme: "mqtt", Host: "127.0.0.1:" + port}},
+		ServerUrls: []*url.URL{server},
 		ClientConfig: paho.ClientConfig{
 			ClientID:      clientID,
 			OnClientError: func(err error) { log.Print(err) },
@@ -51,8 +54,8 @@ func handle(command paho.PublishReceived) (bool, error) {
 	return true, nil
 }
 
-func receive(ctx context.Context, port, clientID string, isClean bool) {
-	config := newConfig(port, clientID)
+func receive(ctx context.Context, address, clientID string, isClean bool) {
+	config := newConfig(address, clientID)
 	if !isClean {
 		config.SessionExpiryInterval = sessionExpirySeconds
 	}
@@ -70,8 +73,8 @@ func receive(ctx context.Context, port, clientID string, isClean bool) {
 	<-connection.Done()
 }
 
-func wake(ctx context.Context, port, clientID string, number int) {
-	connection, err := autopaho.NewConnection(ctx, newConfig(port, clientID))
+func wake(ctx context.Context, address, clientID string, number int) {
+	connection, err := autopaho.NewConnection(ctx, newConfig(address, clientID))
 	check(err)
 	check(connection.AwaitConnection(ctx))
 	subscribe(ctx, connection, clientID)
@@ -87,17 +90,17 @@ func wake(ctx context.Context, port, clientID string, number int) {
 
 func main() {
 	ctx := context.Background()
-	action, port, clientID, argument := os.Args[1], os.Args[2], os.Args[3], os.Args[4]
+	action, address, clientID, argument := os.Args[1], os.Args[2], os.Args[3], os.Args[4]
 
 	if action == "receive" {
-		receive(ctx, port, clientID, argument == "clean")
+		receive(ctx, address, clientID, argument == "clean")
 		return
 	}
 
 	count, err := strconv.Atoi(argument)
 	check(err)
 	for number := range count {
-		wake(ctx, port, clientID, number)
+		wake(ctx, address, clientID, number)
 		time.Sleep(sleep)
 	}
 }

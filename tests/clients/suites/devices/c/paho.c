@@ -22,10 +22,7 @@ static void on_connection_lost(void *context, char *cause) {
     check(0, "the connection", MQTTCLIENT_DISCONNECTED);
 }
 
-static MQTTClient create(const char *port, const char *client_id) {
-    char url[32];
-    snprintf(url, sizeof url, "tcp://127.0.0.1:%s", port);
-
+static MQTTClient create(const char *url, const char *client_id) {
     MQTTClient client;
     check_paho(MQTTClient_create(&client, url, client_id, MQTTCLIENT_PERSISTENCE_NONE, NULL), "create");
     return client;
@@ -34,6 +31,9 @@ static MQTTClient create(const char *port, const char *client_id) {
 static void connect_and_subscribe(MQTTClient client, const char *client_id, int is_clean) {
     MQTTClient_connectOptions options = MQTTClient_connectOptions_initializer;
     options.cleansession = is_clean;
+    /* Only a URL with TLS uses these. */
+    MQTTClient_SSLOptions tls = MQTTClient_SSLOptions_initializer;
+    options.ssl = &tls;
     check_paho(MQTTClient_connect(client, &options), "connect");
 
     char topic[TOPIC_BYTES_MAX];
@@ -41,8 +41,8 @@ static void connect_and_subscribe(MQTTClient client, const char *client_id, int 
     check_paho(MQTTClient_subscribe(client, topic, 1), "subscribe");
 }
 
-static void receive(const char *port, const char *client_id, int is_clean) {
-    MQTTClient client = create(port, client_id);
+static void receive(const char *url, const char *client_id, int is_clean) {
+    MQTTClient client = create(url, client_id);
     check_paho(MQTTClient_setCallbacks(client, NULL, on_connection_lost, on_message, NULL), "setCallbacks");
 
     connect_and_subscribe(client, client_id, is_clean);
@@ -50,8 +50,8 @@ static void receive(const char *port, const char *client_id, int is_clean) {
     pause();
 }
 
-static void wake(const char *port, const char *client_id, int number) {
-    MQTTClient client = create(port, client_id);
+static void wake(const char *url, const char *client_id, int number) {
+    MQTTClient client = create(url, client_id);
     connect_and_subscribe(client, client_id, 1);
 
     char topic[TOPIC_BYTES_MAX], reading[16];
@@ -67,13 +67,13 @@ static void wake(const char *port, const char *client_id, int number) {
 }
 
 int main(int argc, char **argv) {
-    const char *action = argv[1], *port = argv[2], *client_id = argv[3], *argument = argv[4];
+    const char *action = argv[1], *url = argv[2], *client_id = argv[3], *argument = argv[4];
 
     if (strcmp(action, "receive") == 0) {
-        receive(port, client_id, strcmp(argument, "clean") == 0);
+        receive(url, client_id, strcmp(argument, "clean") == 0);
     } else {
         for (int number = 0; number < atoi(argument); number++) {
-            wake(port, client_id, number);
+            wake(url, client_id, number);
             usleep(SLEEP_MS * 1000);
         }
     }
