@@ -100,13 +100,15 @@ def test_a_node_has_no_more_shards_than_workers(node, monkeypatch):
     monkeypatch.setenv("TOKIO_WORKER_THREADS", "1")
     node.start()
 
-    # The partitions spread over all shards, and a shard that is written to has a journal.
+    # The partitions spread over all shards, and a shard that is written to soon creates its journal.
     producer = Producer({"bootstrap.servers": node.bootstrap})
     for number in range(100):
         producer.produce(f"topic-{number % 4}", b"value", key=str(number))
     assert producer.flush(LIMIT_S) == 0
 
-    assert [journal.name for journal in (node.data_dir / "log" / "journal").glob("*.ring")] == ["0.ring"]
+    journals = node.data_dir / "log" / "journal"
+    until((journals / "0.ring").exists, "the first shard has a journal", LIMIT_S)
+    assert [journal.name for journal in journals.glob("*.ring")] == ["0.ring"]
 
 
 def test_the_data_of_kafka_is_left_alone(node):

@@ -86,14 +86,13 @@ async fn packets_lie_across_frames_as_they_like() {
         (0x8A, b"are you there".to_vec())
     );
     assert_eq!(server_frame(&mut client).await, (0x82, vec![0x20, 2, 0, 0]));
-    // Three packets in one frame: answered by one frame.
+    // Three packets in one frame: each answer has a frame of its own.
     client
         .send(&frame(0x82, &[0xC0, 0, 0xC0, 0, 0xC0, 0]))
         .await;
-    assert_eq!(
-        server_frame(&mut client).await,
-        (0x82, vec![0xD0, 0, 0xD0, 0, 0xD0, 0])
-    );
+    for _ in 0..3 {
+        assert_eq!(server_frame(&mut client).await, (0x82, vec![0xD0, 0]));
+    }
     client.send(&frame(0x88, &[])).await;
     assert_eq!(client.rest().await, [0x88, 2, 3, 0xE8]);
 }
