@@ -12,7 +12,8 @@
 //! The heartbeats begin as soon as the election is won, since the winner writes twice before it
 //! sends its first append.
 //!
-//! A leader that is sidelined also pauses its heartbeats, so that another voter is elected.
+//! A leader that is sidelined also pauses its heartbeats and proposals, so that another voter is
+//! elected.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -151,7 +152,12 @@ impl RaftLog {
     async fn beat(&self, vote: Vote, metrics: &Metrics, pacemaker: &mut HeartbeatSchedule) {
         let now = self.env.now();
         let is_new = pacemaker.leads(vote.leader_id.term, now);
-        if !pacemaker.is_due(now) || (self.should_yield(metrics) && pacemaker.yields(now)) {
+        if !pacemaker.is_due(now) {
+            return;
+        }
+        if self.should_yield(metrics) && pacemaker.yields(now) {
+            // The time reaches beyond the next heartbeat, which renews it.
+            *self.yields_until.lock() = now + 2 * INTERVAL;
             return;
         }
 

@@ -128,6 +128,9 @@ pub(crate) struct RaftLog {
     /// queue before it looks at the followers' answers, so a stream of proposals that outruns the
     /// disk would keep all of them from committing.
     write_turn: Arc<tokio::sync::Mutex<()>>,
+    /// The time until which this leader appends no proposals, because it gives way to another voter.
+    /// Each append would keep the followers from an election.
+    pub(super) yields_until: Mutex<Duration>,
     pub(super) closing: AtomicBool,
     committed: Arc<AtomicU64>,
 }
@@ -137,8 +140,8 @@ pub(crate) struct RaftLog {
 pub(super) enum Proposed {
     /// The command was applied at this index, with this result.
     Applied(u64, Result<Applied, ApplyError>),
-    /// The command was not appended, because the node does not lead or is too busy. Holds the
-    /// leader, if known.
+    /// The command was not appended, because the node does not lead, yields or is too busy. Holds
+    /// the leader, if known.
     NotLeader(Option<NodeId>),
     /// The command may or may not be committed.
     OutcomeUnknown,
@@ -230,6 +233,7 @@ impl RaftLog {
             admission: tokio::sync::Mutex::default(),
             changing: tokio::sync::Mutex::default(),
             write_turn: Arc::default(),
+            yields_until: Mutex::default(),
             closing: AtomicBool::new(false),
             committed,
         }))
@@ -363,6 +367,30 @@ impl RaftLog {
 
     /// Commits a command as the leader.
     pub(super) async fn write_here(&self, envelope: Envelope, limit: Duration) -> Proposed {
+        if !self.sidelines_this_node(&envelope.command) {
+            return self.append_proposal(envelope, limit).await;
+        }
+
+        // A leader with a slow disk would otherwise first write all proposals that wait.
+        *self.yields_until.lock() = self.env.now() + limit;
+        let proposed = self.append_proposal(envelope, limit).await;
+        if !self.should_yield(&self.raft.metrics().borrow()) {
+            *self.yields_until.lock() = Duration::ZERO;
+        }
+        proposed
+    }
+
+    /// Returns whether `command` sidelines this node, which is not sidelined yet.
+    fn sidelines_this_node(&self, command: &Command) -> bool {
+        let Command::SetSideline { member, sideline } = command else {
+            return false;
+        };
+        let me = broker(self.node);
+        member.broker == me && sideline.is_some() && self.published.image().sidelined(me).is_none()
+    }
+
+    async fn append_proposal(&self, envelope: Envelope, limit: Duration) -> Proposed {
+        let is_own_sideline = self.sidelines_this_node(&envelope.command);
         let alone = is_sole_voter(&self.raft.metrics().borrow(), self.node);
         let write = self.raft.call(|raft| raft.client_write(envelope));
         let written = if alone {
@@ -373,6 +401,9 @@ impl RaftLog {
             let Ok(turn) = self.env.timeout(limit, turn).await else {
                 return Proposed::NotLeader(None);
             };
+            if self.env.now() < *self.yields_until.lock() && !is_own_sideline {
+                return Proposed::NotLeader(None);
+            }
 
             // The first poll enqueues the write, and the end of its turn behind it.
             let end_turn = async { self.raft.in_loop(move || drop(turn)) };
