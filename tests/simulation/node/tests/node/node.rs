@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use mainstem::{NodeDeps, StartError};
+use mainstem::{NodeDeps, StartError, Stopped};
 use mainstem_broker::Broker;
 use mainstem_config::Config;
 use mainstem_env::{Env, Stream};
@@ -20,7 +20,7 @@ use crate::world::Place;
 
 /// The port of connections between nodes, and what they prove to know.
 pub(crate) const CLUSTER_PORT: u16 = 9301;
-const SECRET: &str = "a secret of sixteen bytes or more";
+pub(crate) const SECRET: &str = "a secret of sixteen bytes or more";
 
 /// Keys that make segments, checkpoints and coordinators small enough for a short life.
 const SMALL: &[(&str, &str)] = &[
@@ -214,7 +214,12 @@ impl Node {
         self.wired.drain().await;
     }
 
-    /// The clean stop, and whether the log and the metadata store have closed cleanly.
+    /// The same, and whether it has ended before its deadline.
+    pub(crate) async fn stop(&self) -> Stopped {
+        self.wired.drain().await
+    }
+
+    /// The clean stop without a deadline, and whether the log and the metadata store have closed cleanly.
     pub(crate) async fn try_drain(&self) -> Result<(), String> {
         self.wired.try_drain().await
     }

@@ -1,10 +1,11 @@
-//! A single node's stop stores the sessions first and then the wills, and leaves the rest to the next
+//! A node's stop stores the sessions first and then the wills, and leaves the rest to the next
 //! start when its time is up.
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, path::Path, sync::Arc, time::Duration};
 
 use futures_util::future::join;
-use mainstem_env::Clock as _;
+use mainstem::Stopped;
+use mainstem_env::{Clock as _, Fs as _};
 use mainstem_log::{Partition, Read};
 use mainstem_record::{Batches, Offset};
 use mainstem_simulation::{HostId, SimClock, SimFs, World};
@@ -150,6 +151,17 @@ impl Site {
     /// Stops the node while `meanwhile` runs. Returns the warning about the work that is left, with
     /// the time since the stop began.
     async fn stop_while(node: &Node, clock: &SimClock, meanwhile: impl Future) -> Option<Leftover> {
+        let stopping = Box::pin(join(node.try_drain(), meanwhile));
+        let ((closed, _), leftover) = Self::with_warning(clock, stopping).await;
+        assert_eq!(closed, Ok(()), "the log closes cleanly");
+        leftover
+    }
+
+    /// Runs a stop. Returns its result, and its warning with the time since it began.
+    async fn with_warning<T>(
+        clock: &SimClock,
+        stopping: impl Future<Output = T>,
+    ) -> (T, Option<Leftover>) {
         let leftovers = Leftovers {
             clock: clock.clone(),
             logged: Arc::default(),
@@ -161,12 +173,13 @@ impl Site {
         let _logging = tracing::subscriber::set_default(subscriber());
 
         let began = clock.now();
-        let (closed, _) = Box::pin(join(node.try_drain(), meanwhile)).await;
-        assert_eq!(closed, Ok(()), "the log closes cleanly");
+        let result = stopping.await;
 
-        let mut leftover = leftovers.logged.lock().take()?;
-        leftover.at -= began;
-        Some(leftover)
+        let mut leftover = leftovers.logged.lock().take();
+        if let Some(leftover) = &mut leftover {
+            leftover.at -= began;
+        }
+        (result, leftover)
     }
 
     async fn stop(&self) -> Option<Leftover> {
@@ -296,7 +309,7 @@ fn stop_that_runs_out_of_time_leaves_the_wills_to_the_next_start() {
         let mut site = Site::start(&world, &[]).await;
         site.nodes.set_disk_latency(ONE, VERY_SLOW);
         let left = site.stop_as_a_device_leaves().await.expect("a warning");
-        let in_time = Duration::from_secs(30)..Duration::from_secs(32);
+        let in_time = Duration::from_secs(25)..Duration::from_secs(27);
         assert!(in_time.contains(&left.at), "{:?}", left.at);
         assert_eq!(left.fields["reason"], "\"out_of_time\"");
         assert_eq!(left.fields["sessions"], "0");
@@ -308,6 +321,65 @@ fn stop_that_runs_out_of_time_leaves_the_wills_to_the_next_start() {
         wills.dedup();
         assert_eq!(wills, Vec::from_iter(clients().skip(1)));
         site.assert_positions_are_stored().await;
+    });
+}
+
+#[test]
+fn stop_on_a_stalled_disk_ends_at_its_deadline_and_records_no_clean_stop() {
+    mainstem_simulation::run(1, |world| async move {
+        let mut site = Site::start(&world, &[]).await;
+        let disk = site.nodes.disk(ONE).unwrap();
+        let incarnation = || disk.read(Path::new("/data/life.json"), 1 << 16).unwrap();
+        let before = incarnation();
+        site.nodes.set_disk_latency(ONE, Duration::from_secs(60));
+
+        let began = site.clock.now();
+        let (stopped, left) = Site::with_warning(&site.clock, Box::pin(site.node.stop())).await;
+        assert_eq!(stopped, Stopped::OutOfTime);
+        assert!(site.clock.now() - began < Duration::from_secs(30));
+        let left = left.expect("a warning");
+        assert_eq!(left.fields["sessions"], DEVICES.to_string());
+        assert_eq!(left.fields["wills"], DEVICES.to_string());
+
+        site.nodes.set_disk_latency(ONE, Duration::ZERO);
+        site.clock.sleep(Duration::from_secs(600)).await;
+        assert_eq!(incarnation(), before);
+
+        site.restart().await;
+        let mut wills = site.wills().await;
+        wills.dedup();
+        assert_eq!(wills, Vec::from_iter(clients()));
+    });
+}
+
+#[test]
+fn stop_without_a_majority_counts_the_connections_that_ended_before_it() {
+    mainstem_simulation::run(1, |world| async move {
+        let clock = world.clock();
+        let mut nodes = Nodes::new(&world, node::configs(3, &[]));
+        for host in nodes.hosts() {
+            nodes.start(host);
+        }
+        clock.sleep(Duration::from_secs(30)).await;
+
+        let door = nodes.door(ONE);
+        let mut kafka = Kafka::connect(&door).await.unwrap();
+        assert_eq!(kafka.create(WILLS, &[]).await, Ok(NONE));
+        let mut devices = Vec::new();
+        for client in clients().take(10) {
+            devices.push(connect(&door, &client).await);
+        }
+
+        nodes.kill(HostId(2));
+        nodes.kill(HostId(3));
+        devices.truncate(4);
+        clock.sleep(Duration::from_secs(1)).await;
+
+        let node = nodes.started(ONE).await;
+        let (_, left) = Site::with_warning(clock, Box::pin(node.stop())).await;
+        let left = left.expect("a warning");
+        assert_eq!(left.fields["sessions"], "10");
+        assert_eq!(left.fields["wills"], "10");
     });
 }
 

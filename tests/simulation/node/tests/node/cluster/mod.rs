@@ -15,6 +15,7 @@ mod presence;
 mod scenes;
 mod security;
 mod shares;
+mod slow_disks;
 mod tier;
 mod transactions;
 mod watch;
