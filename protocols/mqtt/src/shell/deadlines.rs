@@ -71,7 +71,7 @@ pub(crate) struct Deadlines {
     probed_at: Option<Duration>,
     /// The time by which the present stall may exceed `stall`.
     extension: Duration,
-    /// The result of the last probe since the stream accepted bytes.
+    /// The result of the last probe since the probes began.
     unsent: Option<u32>,
     /// The deadline for more of an incomplete packet. `None` if no such packet holds much memory.
     more_by: Option<Duration>,
@@ -157,8 +157,8 @@ impl Deadlines {
         self.stalled_since = is_blocked.then_some(self.now);
         self.extension = Duration::ZERO;
 
-        self.unsent = None;
         if self.is_probing && (was_blocked || is_blocked || bytes >= PROBED_WRITE_BYTES_MIN) {
+            self.unsent = None;
             self.probed_at = Some(self.now);
         }
     }
@@ -186,20 +186,22 @@ impl Deadlines {
         self.is_probing = true;
     }
 
-    /// Records the kernel's unsent bytes. A change is a sign of life, and restarts the write stall
-    /// timeout. So does the first probe, before which the peer may have taken bytes, but that is no
-    /// sign of life.
+    /// Records the kernel's unsent bytes. Progress is a sign of life, and restarts the write stall
+    /// timeout. The first probe restarts only that timeout, because the peer may have taken bytes
+    /// before it.
     pub(crate) fn probed(&mut self, unsent: u32) {
+        let is_blocked = self.stalled_since.is_some();
         match self.unsent.replace(unsent) {
             None => self.restart_stall(),
-            Some(before) if before != unsent => {
+            // A blocked stream can only have added bytes in the place of others that were taken.
+            Some(before) if unsent < before || (is_blocked && unsent > before) => {
                 self.heard();
                 self.restart_stall();
             }
             Some(_) => {}
         }
 
-        let has_waiting_bytes = unsent > 0 || self.stalled_since.is_some();
+        let has_waiting_bytes = unsent > 0 || is_blocked;
         self.probed_at = has_waiting_bytes.then_some(self.now);
     }
 
@@ -490,6 +492,7 @@ mod tests {
 
     /// Returns the second in which a silent client's keep alive of 40 s passes. The connection writes
     /// `bytes` after 30 s, and the peer takes some of them in each second up to `moves_until`.
+    /// Unless it is blocked, the connection also writes a small message in each second.
     fn end_of_silence(bytes: usize, is_blocked: bool, moves_until: u64) -> Option<u64> {
         let (env, clock) = world();
         let mut deadlines = Deadlines::new(seconds(0), Some(seconds(40)), seconds(3600));
@@ -498,6 +501,7 @@ mod tests {
         deadlines.wrote(bytes, is_blocked);
 
         (31..500).find(|&at| {
+            deadlines.wrote(usize::from(!is_blocked), is_blocked);
             loop {
                 match poll_at(&mut deadlines, &env, &clock, at) {
                     Some(PassedDeadline::WriteProbe) => {
