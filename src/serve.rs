@@ -291,8 +291,8 @@ pub(crate) async fn start(
     })
 }
 
-/// Keeps a new broker out of its cluster if Kafka clients would reject its certificate, because it
-/// would soon lead partitions.
+/// Keeps a new broker out of its cluster if Kafka clients would reject the certificate, because the
+/// broker would soon lead partitions.
 ///
 /// Any other node starts, and reports an advisory. A member must be able to restart, a gateway
 /// cannot tell whether it is new, and with another CA a proxy may show clients another certificate.

@@ -155,7 +155,8 @@ pub(super) async fn passwd(mut call: Call) -> Reply {
     let name = body.name;
     let users = security.users();
     let leaves_connections = !body.no_password && !users.tracks_passwords();
-    let (caller, roles) = (&call.caller, body.roles.clone());
+    let caller = &call.caller;
+    let roles = body.roles.clone();
     let changed = match body.keep_old_seconds {
         Some(seconds) => users.set_password_keeping_old(caller, &name, password, roles, seconds),
         None => users.set_password(caller, &name, password, roles),

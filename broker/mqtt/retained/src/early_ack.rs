@@ -6,7 +6,7 @@
 //! acknowledgement until the entry is stored:
 //!
 //! - A reader that must see every acknowledged message waits for the entries that it may need. If
-//!   they cannot be stored, it gets no message of those topics, and never their previous values.
+//!   an entry cannot be stored, the reader gets no message of that topic, and never the previous one.
 //! - Nothing deletes a record that the scan has not passed, not even on a full disk.
 
 use std::{

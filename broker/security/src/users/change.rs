@@ -173,8 +173,10 @@ impl Users {
         keep_period: Option<KeepPeriod>,
     ) -> Result<(), AdminError> {
         let permit = self.0.core.rights(caller).cluster(op::Alter)?;
-        let before = self.stored(name).map(|stored| stored.record);
-        let before = before.unwrap_or_default();
+        let before = self
+            .stored(name)
+            .map(|stored| stored.record)
+            .unwrap_or_default();
         let after = self
             .with_password(before.clone(), password, keep_period)
             .await?;
@@ -494,7 +496,8 @@ impl Users {
         };
 
         let env = &self.0.core.env;
-        let (time, random) = (env.timeline(), env.random.clone());
+        let time = env.timeline();
+        let random = env.random.clone();
         let derive = move || {
             user.set_password(&password, keep_period, &time, &*random);
             user

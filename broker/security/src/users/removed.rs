@@ -3,7 +3,7 @@
 //! A certificate or a token logs in without a stored user, but only a stored user has roles. So a
 //! plain removal would lift the Denies of those roles, and a device would gain rights by it. Instead
 //! of a tombstone, the removal of a user with roles therefore stores a value that lists them. The
-//! name is then no user, and only the Denies of those roles bind it, until it is added again.
+//! name is then no user, and is bound only by the Denies of those roles until it is added again.
 //!
 //! ```text
 //! value of a removed user   u8 128, varint number of roles, and each as text
