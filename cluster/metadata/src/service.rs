@@ -253,7 +253,7 @@ impl Metadata {
         });
 
         let begin = begin(&options, hub.as_deref(), seeds > 0).await?;
-        let log = RaftLog::start(options, begin).await?;
+        let log = Box::pin(RaftLog::start(options, begin)).await?;
         let metadata = Self {
             log: Arc::clone(&log) as Arc<dyn MetadataLog>,
             published,

@@ -224,7 +224,7 @@ async fn a_start_parses_no_committed_entry_that_the_check_has_parsed() {
 
     // Only a second reading would notice this.
     store.append(&[(7, b"{}".to_vec())]).expect("append");
-    RaftLog::start(options, RaftBootstrap::Alone)
+    Box::pin(RaftLog::start(options, RaftBootstrap::Alone))
         .await
         .expect("start");
     assert_eq!(published.image().next_producer_id, 20);
