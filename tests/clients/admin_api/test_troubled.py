@@ -401,6 +401,7 @@ def test_a_failed_login_gives_no_verdict_while_the_node_of_the_device_is_silent(
     request.session.clusters.append(cluster)
     first, _, silent = cluster.start().nodes.values()
     first.add_user(*DEVICE)
+    until(lambda: Api(silent).get("/users", prefix=DEVICE[0])["users"], "the user at the device's node", LIMIT_S)
     with closing(connect(silent, "pump")):
         fail(first, "pump")
         assert verdict(Api(first), "pump")["state"] == "online"
