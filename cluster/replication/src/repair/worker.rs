@@ -52,6 +52,9 @@ pub(super) struct Worker<H: RepairHost> {
     requested: BTreeMap<PartitionId, SegmentId>,
     /// The image whose brokers all partitions were last planned with.
     brokers_of: Arc<Image>,
+    /// True if a partition has been planned with other brokers since. The brokers may be back in
+    /// their former state by the next check, as after a short fence.
+    has_seen_other_brokers: bool,
     done: (mpsc::Sender<CopyOutcome>, mpsc::Receiver<CopyOutcome>),
 }
 
@@ -76,6 +79,7 @@ impl<H: RepairHost> Worker<H> {
         let changed = repair.inner.host.watch();
         Self {
             brokers_of: repair.inner.host.image(),
+            has_seen_other_brokers: false,
             repair,
             changed,
             wanted: BTreeMap::new(),
@@ -128,7 +132,9 @@ impl<H: RepairHost> Worker<H> {
     fn look_at_brokers(&mut self) -> Vec<PartitionId> {
         let image = self.repair.inner.host.image();
         let before = std::mem::replace(&mut self.brokers_of, image.clone());
-        if image.has_same_brokers(&before) && image.restore == before.restore {
+        let has_seen_other_brokers = std::mem::take(&mut self.has_seen_other_brokers);
+        let has_same_brokers = !has_seen_other_brokers && image.has_same_brokers(&before);
+        if has_same_brokers && image.restore == before.restore {
             Vec::new()
         } else {
             image.partitions().map(|(id, ..)| id).collect()
@@ -165,6 +171,7 @@ impl<H: RepairHost> Worker<H> {
             return;
         };
 
+        self.has_seen_other_brokers |= !image.has_same_brokers(&self.brokers_of);
         self.look_for_unlisted(id, record);
         self.report_synced(&image, &log);
 
