@@ -13,7 +13,7 @@ use mainstem_mqtt::{
 use super::{
     aliases::{Aliases, Definition},
     login::Terms,
-    rename,
+    rename, response_topic,
 };
 use crate::{
     loops::{MARK_PROPERTY, Passed, Way},
@@ -156,7 +156,22 @@ impl<'a> Encoder<'a> {
             written.map_err(|_| Unsendable::Invalid)?;
         }
 
-        let kept = properties_down(&message.properties).without(self.dropped);
+        let mut left_out = self.dropped;
+        if let Some(name) = self.translated_response_topic(message) {
+            left_out |= PropertyId::ResponseTopic.bit();
+            let written = added.text_bytes(PropertyId::ResponseTopic, name.as_bytes());
+            written.map_err(|_| Unsendable::Invalid)?;
+        }
+
+        let kept = properties_down(&message.properties).without(left_out);
         Ok([&kept.raw()[..], &added.finish().raw()[..]].concat())
+    }
+
+    fn translated_response_topic(&self, message: &Message) -> Option<String> {
+        if self.dropped & PropertyId::ResponseTopic.bit() != 0 {
+            return None;
+        }
+
+        response_topic::to_remote(self.link, message.properties.response_topic.as_deref()?)
     }
 }

@@ -19,7 +19,7 @@ use super::{
     conflicts,
     frames::Flaw,
     login::version,
-    rename,
+    rename, response_topic,
     two_way::Contests,
     unfit::{self, Unfit},
 };
@@ -72,6 +72,8 @@ pub(super) struct Arrival {
     pub(super) unfit: Option<Box<Unfit>>,
     /// True if the message goes to the set-aside messages, and not to its topic.
     pub(super) is_set_aside: bool,
+    /// The time at which the Message Expiry Interval ends, by the monotonic clock.
+    pub(super) expires_at: Option<Duration>,
 }
 
 impl Arrival {
@@ -95,6 +97,7 @@ impl Arrival {
             crossed_from_ms: None,
             unfit: None,
             is_set_aside: false,
+            expires_at: None,
         }
     }
 
@@ -141,7 +144,7 @@ impl Arrival {
         }
     }
 
-    /// Renames the message to the local topic, and in MQTT 5 adds the link's mark.
+    /// Gives the topic and the response topic their local names, and in MQTT 5 adds the link's mark.
     pub(super) fn localize(&mut self, link: &Running, filters: &[String]) {
         let (Content::Message(publish), spec) = (&mut self.content, &link.remote.spec) else {
             return;
@@ -177,7 +180,34 @@ impl Arrival {
             }
         }
 
+        if let Some(name) = &mut publish.properties.response_topic
+            && let Some(translated) = response_topic::to_local(link, name)
+        {
+            *name = translated;
+        }
+        if let Some(expiry_s) = publish.properties.expiry_s {
+            self.expires_at = Some(link.remote.env.now() + Duration::from_secs(expiry_s.into()));
+        }
         publish.topic = local;
+    }
+
+    /// Reduces the Message Expiry Interval to the seconds that are left, and skips the message if
+    /// none are. A message can wait long for a rate limit or a disk. It can also arrive expired,
+    /// because a remote resends what was in flight when the line broke.
+    fn update_expiry(&mut self, now: Duration) {
+        let (Content::Message(publish), Some(expires_at)) = (&mut self.content, self.expires_at)
+        else {
+            return;
+        };
+
+        let left_s = expires_at.saturating_sub(now).as_millis().div_ceil(1000);
+        publish.properties.expiry_s = Some(u32::try_from(left_s).unwrap_or(u32::MAX));
+
+        // An expired retained message still ends the older value, as it has done at the remote.
+        let is_value = publish.retain || self.contest.is_some() || self.restore.is_some();
+        if left_s == 0 && !is_value {
+            self.content = Content::Skipped(Skip::Expired, std::mem::take(&mut publish.topic));
+        }
     }
 
     /// Counts a message that is done, as received or as skipped.
@@ -279,6 +309,11 @@ async fn store_admitted(
 
     let mut progress_at = env.now();
     while !batch.is_empty() {
+        let now = env.now();
+        for arrival in batch.iter_mut() {
+            arrival.update_expiry(now);
+        }
+
         let resolved = match &mut two_way {
             Some(state) => Box::pin(conflicts::resolve(link, contests, state, batch)).await,
             None => Ok(false),

@@ -10,6 +10,7 @@
 //!   conflicts.rs      whose retained message stays        overwritten.rs  values to store again
 //!   client.rs         an ordinary client, which is no link  lanes.rs  the rate that applies to a message
 //!   unfit.rs          inbound messages that this cluster rejects
+//!   response_topic.rs  the topic of a reply, on the other side
 //! ```
 
 mod aliases;
@@ -24,6 +25,7 @@ mod lanes;
 mod login;
 mod outbound;
 mod overwritten;
+mod response_topic;
 mod subscriptions;
 mod throttle;
 mod two_way;
