@@ -269,6 +269,7 @@ impl Links {
                 .chain(self.disk_share_note(&link.spec))
                 .chain(remote_starts::note(&link, None))
                 .chain(spec::note_of_prefix(&link.spec))
+                .chain(spec::notes_of_staleness(&link.spec))
                 .collect();
             Ok(self.info(name, link, notes).await)
         })
@@ -323,6 +324,7 @@ impl Links {
             let notes = [remote_starts::note(&link, Some(&*old)), changed, prefix]
                 .into_iter()
                 .flatten()
+                .chain(spec::notes_of_staleness(&link.spec))
                 .collect();
             Ok(self.info(name, link, notes).await)
         })

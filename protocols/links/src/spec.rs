@@ -177,6 +177,42 @@ pub(crate) fn note_of_prefix(spec: &LinkSpec) -> Option<String> {
         .then(|| format!("{option} does not end in a slash, so {filter} becomes {prefix}{filter}"))
 }
 
+/// Returns notes that name the filters whose stale messages a link skips. An operator may expect
+/// these options to stop the commands of `--in`, while they discard the readings of `--out`.
+pub(crate) fn notes_of_staleness(spec: &LinkSpec) -> Vec<String> {
+    let local_names = |names: &[String]| prefixed(&spec.local_prefix, names).join(", ");
+    let mut notes = Vec::new();
+
+    if let Some(seconds) = spec.max_age {
+        notes.push(format!(
+            "--max-age skips the outbound records of {} that are older than {seconds} s, including \
+             those that wait during an outage",
+            local_names(&spec.out)
+        ));
+    }
+    if !spec.live.is_empty() {
+        notes.push(format!(
+            "--live skips the outbound messages of {} that are published during an outage",
+            local_names(&spec.live)
+        ));
+    }
+    if spec.live_qos0 {
+        notes.push(format!(
+            "--live-qos0 skips the outbound QoS 0 messages of {} that are published during an outage",
+            local_names(&spec.out)
+        ));
+    }
+
+    if !notes.is_empty() && !spec.inbound.is_empty() {
+        notes.push(format!(
+            "no option covers the inbound messages of {}; to stop stale commands, publish them with \
+             a message expiry",
+            local_names(&spec.inbound)
+        ));
+    }
+    notes
+}
+
 /// Checks a link's name and options, as far as that is possible without a cluster.
 ///
 /// # Errors
