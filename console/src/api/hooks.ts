@@ -1,5 +1,6 @@
-import { useEffect, useRef, useState } from "preact/hooks";
+import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 
+import { adjust, scoped, useParameter } from "../lib/router";
 import { Store, useStore } from "../lib/store";
 import { pause } from "../lib/wait";
 import { read } from "./client";
@@ -63,6 +64,8 @@ export interface Page<T> {
 export type PageReader<T> = (paging: { cursor?: string; limit: number }, signal: AbortSignal) => Promise<Page<T>>;
 
 export interface Paged<T> extends Loaded<Page<T>> {
+  /** Distinguishes the list's parameters in the URL from those of the page's other lists. */
+  name: string;
   /** From 1. */
   number: number;
   previous?: () => void;
@@ -84,39 +87,57 @@ export async function fill<T>(reader: PageReader<T>, cursor: string | undefined,
   return page;
 }
 
+/** The page of the list `name`, which the URL holds. */
+function usePosition(name: string) {
+  const page = Number(useParameter(scoped(name, "page")));
+  const cursor = useParameter(scoped(name, "cursor"));
+  const turn = (to: number, from?: string) =>
+    adjust({ [scoped(name, "page")]: to > 1 ? to : undefined, [scoped(name, "cursor")]: from });
+  return { number: Number.isInteger(page) && page > 1 ? page : 1, cursor, turn };
+}
+
 /** One page at a time. Cursors only go forward, so those of earlier pages are kept. */
-export function usePages<T>(key: string, reader: PageReader<T>, everyMs = REFRESH_MS): Paged<T> {
-  const [trail, setTrail] = useState({ key, cursors: [] as string[] });
-  if (trail.key !== key) setTrail({ key, cursors: [] });
-  const cursors = trail.key === key ? trail.cursors : [];
-  const cursor = cursors.at(-1);
-  const loaded = useLoad(JSON.stringify([key, cursor]), (signal) => fill(reader, cursor, PAGE_ITEMS, signal), everyMs);
+export function usePages<T>(key: string, reader: PageReader<T>, everyMs = REFRESH_MS, name = ""): Paged<T> {
+  const { number, cursor, turn } = usePosition(name);
+  const { cursors } = useMemo(() => ({ key, cursors: new Map<number, string>() }), [key]);
+
+  const load = async (signal: AbortSignal): Promise<Page<T>> => {
+    if (cursor !== undefined) cursors.set(number, cursor);
+    // A link has only the cursor of its own page. That of an earlier page is found by reading up to it.
+    for (let page = 1; page < number && !cursors.has(number); page++) {
+      const skipped = await fill(reader, cursors.get(page), PAGE_ITEMS, signal);
+      if (skipped.next === null) return { ...skipped, items: [] };
+      cursors.set(page + 1, skipped.next);
+    }
+    return fill(reader, cursors.get(number), PAGE_ITEMS, signal);
+  };
+  const loaded = useLoad(JSON.stringify([key, number, cursor]), load, everyMs);
+
   const capped: PageReader<T> = (paging, signal) =>
     reader({ ...paging, limit: Math.min(paging.limit, REQUEST_ITEMS_MAX) }, signal);
   const next = loaded.isLoading ? null : loaded.data?.next;
   return {
     ...loaded,
     whole: { key: () => key, load: (limit, signal) => fill(capped, undefined, limit, signal) },
-    number: cursors.length + 1,
-    previous: cursors.length ? () => setTrail({ key, cursors: cursors.slice(0, -1) }) : undefined,
-    next: typeof next === "string" ? () => setTrail({ key, cursors: [...cursors, next] }) : undefined,
+    name,
+    number,
+    previous: number > 1 ? () => turn(number - 1, cursors.get(number - 1)) : undefined,
+    next: typeof next === "string" ? () => turn(number + 1, next) : undefined,
   };
 }
 
 type PagedPath = { [P in ReadPath]: Read<P> extends Page<unknown> ? P : never }[ReadPath];
 
-export function useListing<P extends PagedPath>(path: P, parameters: Parameters<P>): Paged<Item<P>> {
+export function useListing<P extends PagedPath>(path: P, parameters: Parameters<P>, name = ""): Paged<Item<P>> {
   const reader: PageReader<Item<P>> = (paging, signal) => read(path, { ...parameters, ...paging }, signal);
-  return usePages(JSON.stringify([path, parameters]), reader);
+  return usePages(JSON.stringify([path, parameters]), reader, REFRESH_MS, name);
 }
 
-/** Pages of a list that the node sends whole. A new `key` returns to the first page. */
-export function useSlices<T>(loaded: Loaded<T[]>, unreachable: Unreachable[] = [], key = ""): Paged<T> {
-  const [turned, setTurned] = useState({ key, at: 1 });
-  const at = turned.key === key ? turned.at : 1;
-  const setAt = (to: number) => setTurned({ key, at: to });
+/** Pages of a list that the node sends whole. */
+export function useSlices<T>(loaded: Loaded<T[]>, unreachable: Unreachable[] = [], name = ""): Paged<T> {
+  const { number: wanted, turn } = usePosition(name);
   const last = Math.max(1, Math.ceil((loaded.data?.length ?? 0) / PAGE_ITEMS));
-  const number = Math.min(at, last);
+  const number = Math.min(wanted, last);
   const items = loaded.data?.slice((number - 1) * PAGE_ITEMS, number * PAGE_ITEMS);
   return {
     ...loaded,
@@ -125,8 +146,9 @@ export function useSlices<T>(loaded: Loaded<T[]>, unreachable: Unreachable[] = [
       key: () => JSON.stringify(loaded.data ?? null),
       load: () => Promise.resolve({ items: loaded.data ?? [], next: null, unreachable }),
     },
+    name,
     number,
-    previous: number > 1 ? () => setAt(number - 1) : undefined,
-    next: number < last ? () => setAt(number + 1) : undefined,
+    previous: number > 1 ? () => turn(number - 1) : undefined,
+    next: number < last ? () => turn(number + 1) : undefined,
   };
 }

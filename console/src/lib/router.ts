@@ -1,7 +1,7 @@
 // Places are `#/path?query`, so the console works under any path prefix and names need no escaping
 // rules of their own.
 
-import { Store } from "./store";
+import { Store, useStore } from "./store";
 
 export interface Place {
   path: string;
@@ -43,8 +43,30 @@ export function go(path: string, query?: Query): void {
   place.set(current());
 }
 
-/** Changes parameters of the present place, without an entry in the history. */
-export function amend(query: Query): void {
-  history.replaceState(null, "", link(place.value.path, { ...place.value.query, ...query }));
+/** The name of a list's parameter. The main list of a page has the name "", and so has plain parameters. */
+export const scoped = (list: string, name: string) => (list ? `${list}.${name}` : name);
+
+/** `query` with every list at its first page. */
+export function unpaged(query: Place["query"]): Place["query"] {
+  return Object.fromEntries(Object.entries(query).filter(([name]) => !/(^|\.)(page|cursor)$/.test(name)));
+}
+
+function replace(query: Query): void {
+  history.replaceState(null, "", link(place.value.path, query));
   place.set(current());
+}
+
+/** Changes what the present place lists, without an entry in the history. Each list returns to its first page. */
+export function amend(query: Query): void {
+  replace({ ...unpaged(place.value.query), ...query });
+}
+
+/** Like `amend`, for a change that leaves the lists as they are, such as the choice of a row. */
+export function adjust(query: Query): void {
+  replace({ ...place.value.query, ...query });
+}
+
+/** A parameter of the present place. */
+export function useParameter(name: string): string | undefined {
+  return useStore(place).query[name];
 }

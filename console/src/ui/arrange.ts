@@ -4,6 +4,7 @@ import { render } from "preact";
 import { useMemo } from "preact/hooks";
 
 import { type Paged, useLoad, useSlices } from "../api/hooks";
+import { scoped } from "../lib/router";
 import { type Order, sorted } from "./sort";
 import type { Column } from "./table";
 
@@ -39,7 +40,7 @@ export function useArranged<T>(list: Paged<T>, columns: Column<T>[], order: Orde
     const ordered = kept && order ? sorted(kept, ({ texts }) => texts.get(order.column) ?? "", order) : kept;
     return ordered?.map(({ item }) => item);
   }, [rows, order, filter]);
-  const slices = useSlices({ ...loaded, data: items }, loaded.data?.unreachable, JSON.stringify([order, filter]));
+  const slices = useSlices({ ...loaded, data: items }, loaded.data?.unreachable, scoped(list.name, "arranged"));
   // Until the rows are read, the page stays, and with it the focus on its header.
   const arranged = items || loaded.error ? slices : { ...list, isLoading: true };
   return { paged: whole ? arranged : list, isPartial: !!whole && typeof loaded.data?.next === "string" };

@@ -1,16 +1,20 @@
 import type { ComponentChildren, TargetedEvent } from "preact";
 import { useEffect, useId, useRef, useState } from "preact/hooks";
 
+import { ApiError } from "../api/client";
 import { asError } from "../api/hooks";
-import { amend, place } from "../lib/router";
-import { useStore } from "../lib/store";
+import { amend, useParameter } from "../lib/router";
 import { Icon } from "./icon";
+import { inFormWords, labelsOf } from "./wording";
 
 const SEARCH_DELAY_MS = 200;
 
 /** What a form holds, by the names of its fields. */
 export class Fields {
-  constructor(private readonly data = new FormData()) {}
+  constructor(
+    private readonly data = new FormData(),
+    readonly labels = new Map<string, string>(),
+  ) {}
 
   text(name: string): string {
     const value = this.data.get(name);
@@ -59,19 +63,23 @@ export class Fields {
 export function onFields(handle: (fields: Fields) => unknown) {
   return (event: TargetedEvent<HTMLFormElement>) => {
     event.preventDefault();
-    handle(new Fields(new FormData(event.currentTarget)));
+    handle(new Fields(new FormData(event.currentTarget), labelsOf(event.currentTarget)));
   };
 }
 
-/** Runs one action at a time, and keeps its error. */
+/** Runs one action at a time, and keeps its error. With the `fields` of a form, the error names them by their labels. */
 export function useAction() {
   const [state, setState] = useState<{ isBusy?: boolean; error?: Error }>({});
-  const run = (action: () => Promise<void>) => {
+  const run = (action: () => Promise<void>, fields?: Fields) => {
     if (state.isBusy) return;
     setState({ isBusy: true });
     action().then(
       () => setState({}),
-      (thrown: unknown) => setState({ error: asError(thrown) }),
+      (thrown: unknown) => {
+        const error = asError(thrown);
+        if (fields && error instanceof ApiError) error.message = inFormWords(error.message, fields.labels);
+        setState({ error });
+      },
     );
   };
   return { ...state, run };
@@ -80,13 +88,15 @@ export function useAction() {
 interface FieldProps {
   label: string;
   name: string;
+  /** The names that the node's errors have for the field, if they differ from `name`: an option, or a key of the API. */
+  aliases?: string;
   hint?: string;
   initial?: string;
   required?: boolean;
   placeholder?: string;
 }
 
-function useField({ label, hint, name, required }: FieldProps) {
+function useField({ label, hint, name, aliases, required }: FieldProps) {
   const id = useId();
   const wrap = (control: ComponentChildren) => (
     <div class="field" data-name={name}>
@@ -95,7 +105,7 @@ function useField({ label, hint, name, required }: FieldProps) {
       {hint && <small id={`${id}-hint`}>{hint}</small>}
     </div>
   );
-  return { wrap, shared: { id, name, required, "aria-describedby": hint && `${id}-hint` } };
+  return { wrap, shared: { id, name, required, "data-aliases": aliases, "aria-describedby": hint && `${id}-hint` } };
 }
 
 interface InputProps extends FieldProps {
@@ -208,8 +218,9 @@ export function Choice<T extends string>({ label, value, options, onChange }: Ch
 }
 
 /** Edits a parameter of the place as the user types, so that a search can be linked to. */
-export function Search({ label, name = "search" }: { label: string; name?: string }) {
-  const wanted = useStore(place).query[name] ?? "";
+export function Search(props: { label: string; name?: string; placeholder?: string }) {
+  const { label, name = "search", placeholder = label } = props;
+  const wanted = useParameter(name) ?? "";
   const [text, setText] = useState(wanted);
   const sent = useRef(wanted);
   useEffect(() => {
@@ -226,7 +237,7 @@ export function Search({ label, name = "search" }: { label: string; name?: strin
       <input
         type="search"
         aria-label={label}
-        placeholder={label}
+        placeholder={placeholder}
         value={text}
         spellcheck={false}
         onInput={(event) => setText(event.currentTarget.value)}

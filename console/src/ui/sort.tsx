@@ -1,6 +1,9 @@
 // Sorting by what cells show.
 
 import type { ComponentChildren } from "preact";
+import { useMemo } from "preact/hooks";
+
+import { amend, type Query, scoped, useParameter } from "../lib/router";
 
 export interface Order {
   column: string;
@@ -43,6 +46,18 @@ export function sorted<T>(items: T[], textOf: (item: T) => string, { isDescendin
 export interface Sorting {
   order?: Order;
   onOrder: (order?: Order) => void;
+}
+
+/** The order of the list `name`, which the URL holds as `order=COLUMN`, or as `order=-COLUMN` if it descends. */
+export function useSorting(name: string, change: (query: Query) => void = amend): Sorting {
+  const parameter = scoped(name, "order");
+  const text = useParameter(parameter);
+  const order = useMemo(
+    () => (text ? { column: text.replace(/^-/, ""), isDescending: text.startsWith("-") } : undefined),
+    [text],
+  );
+  const onOrder = (to?: Order) => change({ [parameter]: to && `${to.isDescending ? "-" : ""}${to.column}` });
+  return { order, onOrder };
 }
 
 /** A click sorts ascending, the next descending, and the third restores the list's own order. */

@@ -1,11 +1,13 @@
 import type { ComponentChildren } from "preact";
-import { useRef, useState } from "preact/hooks";
+import { useRef } from "preact/hooks";
 
 import type { Paged } from "../api/hooks";
 import { count } from "../lib/format";
+import { scoped, useParameter } from "../lib/router";
 import { ARRANGED_MAX, useArranged } from "./arrange";
+import { Search } from "./form";
 import { Empty, Failure, Loading, Missing, NoMatch } from "./notices";
-import { type Order, SortHeader, type Sorting } from "./sort";
+import { SortHeader, type Sorting, useSorting } from "./sort";
 
 /** A list of no more rows is taken in at a glance, and gets no filter. */
 const GLANCE_ROWS = 10;
@@ -111,28 +113,23 @@ interface ListingProps<T> extends TableProps<T> {
   empty: ComponentChildren;
   /** The controls that search at the node. They share one row with the filter. */
   tools?: ComponentChildren;
+  /** Whether a search at the node finds any part of a name, which makes a second search box needless. */
+  isSearched?: boolean;
 }
 
-export function Listing<T>({ of, empty, tools, ...table }: ListingProps<T>) {
-  const [order, onOrder] = useState<Order>();
-  const [filter, setFilter] = useState("");
+export function Listing<T>({ of, empty, tools, isSearched, ...table }: ListingProps<T>) {
+  const { order, onOrder } = useSorting(of.name);
+  const filterName = scoped(of.name, "rows");
+  const filter = useParameter(filterName) ?? "";
   const { paged, isPartial } = useArranged(of, table.columns, order, filter);
-  const hasFilter = filter !== "" || isPartial || of.number > 1 || (of.data?.items.length ?? 0) > GLANCE_ROWS;
+  const isLong = isPartial || of.number > 1 || (of.data?.items.length ?? 0) > GLANCE_ROWS;
+  const hasFilter = filter !== "" || (isLong && !isSearched);
   return (
     <>
-      {(tools ?? hasFilter) && (
+      {(!!tools || hasFilter || isPartial) && (
         <div class="card-head filters">
           {tools}
-          {hasFilter && (
-            <input
-              class="row-filter"
-              type="search"
-              aria-label="Filter rows"
-              placeholder="Filter rows by any column"
-              value={filter}
-              onInput={(event) => setFilter(event.currentTarget.value)}
-            />
-          )}
+          {hasFilter && <Search label="Filter rows" placeholder="Filter rows by any column" name={filterName} />}
           {isPartial && (
             <small role="status">
               Sorting and filtering cover only the start of this list, up to {count(ARRANGED_MAX)} rows.
