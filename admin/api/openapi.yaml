@@ -2634,7 +2634,10 @@ components:
               dynamic: {type: object, additionalProperties: {type: string}}}
         silent_nodes: {type: array, items: {type: integer}}
         keeps_role_denies: {type: boolean, description: Whether the Denies of a removed user's roles stay with the name.}
-        removed_with_denies: {type: array, items: {type: string}, description: The removed users that keep such a Deny.}
+        removed_with_denies:
+          type: object
+          additionalProperties: {type: array, items: {type: string}}
+          description: The removed users that keep such a Deny, each with its roles that have one.
         created_topic_retention_ms: {type: integer, description: The `mqtt.created.topic.retention.ms` of the node that answers.}
         configs: {type: object, additionalProperties: {type: string}}
         topics: {type: object, additionalProperties: {$ref: '#/components/schemas/StoredTopic'}}
