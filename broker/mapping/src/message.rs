@@ -58,6 +58,9 @@ pub struct MessageProperties {
     pub correlation_data: Option<Bytes>,
     /// User Properties, in order, repeats kept.
     pub user: Vec<(String, String)>,
+    /// The time at which a message that a link has copied here was first stored, in milliseconds
+    /// since the Unix epoch on this cluster's clock. `None` for any other message.
+    pub origin_ms: Option<i64>,
 }
 
 // === impl QoS ===
@@ -115,6 +118,7 @@ impl MessageProperties {
             response_topic: reader.optional(|r| r.text().map(str::to_owned))?,
             correlation_data: reader.optional(|r| r.bytes().map(Bytes::copy_from_slice))?,
             user: reader.list(|r| Some((r.text()?.to_owned(), r.text()?.to_owned())))?,
+            origin_ms: None,
         })
     }
 
@@ -216,6 +220,18 @@ impl Message {
     /// As [`Message::expiry_remaining_s`]. Steps of the clock do not count.
     pub fn seconds_left(&self, time: &Timeline) -> Option<u32> {
         self.expiry_remaining_s(time.now_for(self.timestamp_ms))
+    }
+
+    /// The milliseconds since the message was first stored, here or before a link copied it. 0 if
+    /// a producer has given the record no timestamp, or one in the future.
+    pub fn origin_age_ms(&self, time: &Timeline) -> i64 {
+        if self.timestamp_ms < 0 {
+            return 0;
+        }
+
+        let origin_ms = self.properties.origin_ms.unwrap_or(self.timestamp_ms);
+        let age_at_arrival_ms = self.timestamp_ms.saturating_sub(origin_ms).max(0);
+        age_at_arrival_ms.saturating_add(time.age_ms(self.timestamp_ms).max(0))
     }
 
     /// The bytes that the message is charged in a queue.

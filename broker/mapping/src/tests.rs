@@ -104,7 +104,7 @@ prop_compose! {
         user in prop::collection::vec((text(), text()), 0..6),
     ) -> MessageProperties {
         let correlation_data = correlation_data.map(Bytes::from);
-        MessageProperties { payload_format, expiry_s, content_type, response_topic, correlation_data, user }
+        MessageProperties { payload_format, expiry_s, content_type, response_topic, correlation_data, user, ..Default::default() }
     }
 }
 

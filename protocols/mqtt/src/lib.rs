@@ -2,9 +2,11 @@
 //!
 //! - [`codec`] converts bytes to packets and back, and has no state.
 //! - [`machine`] decides what the server does for each packet, and has no I/O or clock.
+//! - [`link`] is what a link and a Mainstem remote add to MQTT 5.
 //! - `shell` connects both to the sockets, the clock and the broker, as [`MqttProtocol`].
 
 pub mod codec;
+pub mod link;
 pub mod machine;
 mod shell;
 

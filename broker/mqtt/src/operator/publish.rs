@@ -54,6 +54,7 @@ fn properties_of(properties: Properties) -> Result<MessageProperties, Error> {
         response_topic: properties.response_topic,
         correlation_data: correlation_data.transpose()?.map(Into::into),
         user: properties.user_properties,
+        ..MessageProperties::default()
     };
 
     let data = properties.correlation_data.as_deref().unwrap_or_default();

@@ -6,9 +6,12 @@ use std::{future::poll_fn, io, pin::Pin, task::Poll, time::Duration};
 use bytes::{Buf as _, Bytes, BytesMut};
 use mainstem_broker::Message;
 use mainstem_env::BoxFuture;
-use mainstem_mqtt::codec::{
-    Ack, AckKind, PacketId, PublishOut, QoS, ReasonCode,
-    client::{self, ServerPacket},
+use mainstem_mqtt::{
+    codec::{
+        Ack, AckKind, PacketId, PublishOut, QoS, ReasonCode,
+        client::{self, ServerPacket},
+    },
+    link::StampReader,
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _, ReadHalf, WriteHalf},
@@ -57,6 +60,8 @@ pub(super) struct Connection<'a> {
     reader: ReadHalf<Box<dyn Io>>,
     writer: WriteHalf<Box<dyn Io>>,
     frames: Frames,
+    /// `None` unless the remote stamps its messages.
+    stamps: Option<StampReader>,
     outbound: Outbound<'a>,
     /// The bytes that are being written. `is_writing` stays true until the socket is flushed.
     out: BytesMut,
@@ -162,6 +167,7 @@ impl<'a> Connection<'a> {
             reader,
             writer,
             frames: session.frames,
+            stamps: terms.is_mainstem.then(StampReader::default),
             outbound: Outbound::new(link, terms, &mut memory.limits, contests, &mut answers),
             out: BytesMut::new(),
             is_writing: false,
@@ -548,7 +554,12 @@ impl<'a> Connection<'a> {
                     .as_ref()
                     .map(|name| name.as_str().to_owned())
                     .ok_or_else(|| malformed("it uses a topic alias"))?;
-                self.arrive(Arrival::of(publish, topic))?;
+                let env = &self.link.remote.env;
+                let stamp = self
+                    .stamps
+                    .as_mut()
+                    .and_then(|stamps| stamps.read(&publish.properties, env.now(), env.wall_ms()));
+                self.arrive(Arrival::of(publish, topic, stamp))?;
             }
             ServerPacket::SubAck(suback) => self.subscriptions.subscribed(&suback)?,
             ServerPacket::UnsubAck(_) => self.subscriptions.unsubscribed()?,

@@ -1,13 +1,13 @@
 //! Encodes a message of the log as a PUBLISH, with the remote's topic, the link's properties and an
 //! alias.
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use mainstem_broker::{Message, USER_PROPERTIES_MAX};
 use mainstem_broker_mapping::topic;
 use mainstem_env::Timeline;
 use mainstem_mqtt::{
     codec::{PacketId, PropertyId, PropertyWriter, PublishOut},
-    properties_down,
+    link, properties_down,
 };
 
 use super::{
@@ -105,7 +105,7 @@ impl<'a> Encoder<'a> {
                 None
             },
             subscription_ids: &[],
-            properties: &self.properties(message)?,
+            properties: &self.properties(message, time)?,
             payload: &message.payload,
         };
 
@@ -124,9 +124,9 @@ impl<'a> Encoder<'a> {
         encoded.map(|()| None).map_err(|_| Unsendable::TooLarge)
     }
 
-    fn properties(&self, message: &Message) -> Result<Vec<u8>, Unsendable> {
+    fn properties(&self, message: &Message, time: &Timeline) -> Result<Bytes, Unsendable> {
         if !self.terms.peer.version.is_v5() {
-            return Ok(Vec::new());
+            return Ok(Bytes::new());
         }
 
         let mut user = &message.properties.user[..];
@@ -142,29 +142,43 @@ impl<'a> Encoder<'a> {
             user = &[];
         }
 
+        let mut kept = properties_down(&message.properties).without(self.dropped);
+        let response_topic = self.translated_response_topic(message);
+        if response_topic.is_some() {
+            kept = kept.without(PropertyId::ResponseTopic.bit());
+        }
+
+        let mut block = PropertyWriter::after(&kept);
+        if let Some(name) = response_topic {
+            let written = block.text_bytes(PropertyId::ResponseTopic, name.as_bytes());
+            written.map_err(|_| Unsendable::Invalid)?;
+        }
+
         // A message that arrived by another link keeps the original timestamp.
         let adds_time = self.adds_time && !user.iter().any(|(name, _)| name == ORIGIN_TIME);
-        let time = message.timestamp_ms.to_string();
+        let origin_ms = message
+            .properties
+            .origin_ms
+            .unwrap_or(message.timestamp_ms)
+            .to_string();
         let own = [
             self.adds_mark.then_some((MARK_PROPERTY, mark.as_str())),
-            adds_time.then_some((ORIGIN_TIME, time.as_str())),
+            adds_time.then_some((ORIGIN_TIME, origin_ms.as_str())),
         ];
-        let room = USER_PROPERTIES_MAX.saturating_sub(user.len());
-        let mut added = PropertyWriter::new();
+        // The stamp needs a place too.
+        let taken = user.len() + usize::from(self.terms.is_mainstem);
+        let room = USER_PROPERTIES_MAX.saturating_sub(taken);
         for (name, value) in own.into_iter().flatten().take(room) {
-            let written = added.user(name.as_bytes(), value.as_bytes());
+            let written = block.user(name.as_bytes(), value.as_bytes());
             written.map_err(|_| Unsendable::Invalid)?;
         }
 
-        let mut left_out = self.dropped;
-        if let Some(name) = self.translated_response_topic(message) {
-            left_out |= PropertyId::ResponseTopic.bit();
-            let written = added.text_bytes(PropertyId::ResponseTopic, name.as_bytes());
-            written.map_err(|_| Unsendable::Invalid)?;
+        let mut properties = block.finish();
+        if self.terms.is_mainstem {
+            let stamp = link::stamp_of(message, self.link.remote.env.now(), time);
+            properties = link::stamped(&properties, &stamp);
         }
-
-        let kept = properties_down(&message.properties).without(left_out);
-        Ok([&kept.raw()[..], &added.finish().raw()[..]].concat())
+        Ok(properties.raw().clone())
     }
 
     fn translated_response_topic(&self, message: &Message) -> Option<String> {

@@ -11,7 +11,8 @@ use mainstem_broker_core::routing::wire::Guard;
 use mainstem_broker_mapping::topic;
 use mainstem_mqtt::{
     codec::{self, AckKind, PacketId},
-    properties_up, qos_up,
+    link::{self, Stamp},
+    qos_up,
 };
 use tokio::sync::mpsc;
 
@@ -101,7 +102,7 @@ impl Arrival {
         }
     }
 
-    pub(super) fn of(publish: codec::Publish, topic: String) -> Self {
+    pub(super) fn of(publish: codec::Publish, topic: String, stamp: Option<Stamp>) -> Self {
         let bytes = topic.len() + publish.properties.raw().len() + publish.payload.len();
         let message = Publish {
             topic,
@@ -109,7 +110,7 @@ impl Arrival {
             qos: qos_up(publish.qos),
             retain: publish.retain,
             packet_id: 0,
-            properties: properties_up(&publish.properties),
+            properties: link::unstamped(&publish.properties, stamp),
         };
         Self::new(
             publish.qos,

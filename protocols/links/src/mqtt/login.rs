@@ -5,10 +5,13 @@ use std::{fmt::Display, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use mainstem_broker::STORED_PACKET_BYTES_MAX;
-use mainstem_mqtt::codec::{
-    ConnAck, Connect, Disconnect, Peer, Properties, PropertyId, PropertyWriter, QoS, ReasonCode,
-    RetainHandling, TopicName, Utf8Str, Version, Will,
-    client::{self, ServerPacket},
+use mainstem_mqtt::{
+    codec::{
+        ConnAck, Connect, Disconnect, Peer, Properties, PropertyId, PropertyWriter, QoS,
+        ReasonCode, RetainHandling, TopicName, Utf8Str, Version, Will,
+        client::{self, ServerPacket},
+    },
+    link,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -19,6 +22,7 @@ use super::{
 use crate::{
     LinkSpec,
     failure::Failure,
+    loops::MARK_PROPERTY,
     remote::{Io, Remote},
     running::Running,
     spec::{is_two_way, sets_aside},
@@ -32,12 +36,20 @@ pub(super) const CONNACK_WAIT: Duration = Duration::from_secs(15);
 pub(super) const READ_BYTES: usize = 32 << 10;
 /// The return code of MQTT 3 for a protocol level that the server does not know.
 const UNKNOWN_LEVEL: ReasonCode = ReasonCode(1);
+/// The reasons with which a remote may reject a CONNECT for having a user property.
+const PROPERTY_REJECTIONS: [ReasonCode; 4] = [
+    ReasonCode::UNSPECIFIED_ERROR,
+    ReasonCode::MALFORMED_PACKET,
+    ReasonCode::PROTOCOL_ERROR,
+    ReasonCode::IMPLEMENTATION_SPECIFIC_ERROR,
+];
 /// The session expiry of a link without `--in`. Such a session only shows that the remote has not
 /// lost state.
 const OUTBOUND_SESSION_S: u32 = 7 * 86_400;
 
 /// The negotiated limits and features of one connection.
 #[derive(Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "the terms are independent")]
 pub(super) struct Terms {
     pub(super) peer: Peer,
     pub(super) qos: QoS,
@@ -50,6 +62,8 @@ pub(super) struct Terms {
     pub(super) aliases_max: u16,
     /// Whether the remote returns the link's own messages, without a mark.
     pub(super) has_echoes: bool,
+    /// Whether the remote has announced that it is a Mainstem cluster with [`link`]'s extension.
+    pub(super) is_mainstem: bool,
 }
 
 /// A connection that is logged in.
@@ -68,6 +82,41 @@ pub(super) struct Login<'a> {
     link: Option<&'a Running>,
     /// The largest inbound PUBLISH.
     publish_bytes_max: usize,
+}
+
+/// How a CONNECT says that the client is no ordinary one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Declaration {
+    None,
+    /// The bridge bit of 3.1.1, which keeps the remote from sending the link's own messages back.
+    Bridge,
+    /// The user property of MQTT 5 that a Mainstem remote answers in CONNACK.
+    Link,
+}
+
+impl Declaration {
+    fn of(spec: &LinkSpec) -> Self {
+        if !version(spec).is_v5() {
+            let is_bridge = !spec.inbound.is_empty() && !spec.no_bridge_bit;
+            return if is_bridge { Self::Bridge } else { Self::None };
+        }
+
+        let is_dropped = |name: &String| name == MARK_PROPERTY || name == "all";
+        if spec.drop_properties.iter().any(is_dropped) {
+            Self::None
+        } else {
+            Self::Link
+        }
+    }
+
+    /// Whether a remote that has answered with `reason` may accept a CONNECT without the declaration.
+    fn may_have_caused(self, reason: ReasonCode) -> bool {
+        match self {
+            Self::None => false,
+            Self::Bridge => reason == UNKNOWN_LEVEL,
+            Self::Link => PROPERTY_REJECTIONS.contains(&reason),
+        }
+    }
 }
 
 pub(super) fn version(spec: &LinkSpec) -> Version {
@@ -150,12 +199,12 @@ impl<'a> Login<'a> {
         let spec = &self.remote.spec;
         let address = &self.remote.hosts[place];
         let is_v3_inbound = !version(spec).is_v5() && !spec.inbound.is_empty();
-        // In 3.1.1 only the bridge bit keeps the remote from sending the link's own messages back.
-        let mut is_bridge = is_v3_inbound && !spec.no_bridge_bit;
-        let mut greeted = self.greet(address, is_bridge).await?;
+        let mut declaration = Declaration::of(spec);
+        let mut greeted = self.greet(address, declaration).await?;
 
-        let is_bit_rejected = match &mut greeted.2 {
-            Ok(connack) => is_bridge && connack.reason == UNKNOWN_LEVEL,
+        let is_bridge = declaration == Declaration::Bridge;
+        let is_declaration_rejected = match &mut greeted.2 {
+            Ok(connack) => declaration.may_have_caused(connack.reason),
             // A close may be a fault of the line, and the session would then have no echoes to expect.
             Err(failure) if is_bridge && is_two_way(spec) => {
                 failure.reason += ", or try --no-bridge-bit";
@@ -163,14 +212,14 @@ impl<'a> Login<'a> {
             }
             Err(_) => is_bridge,
         };
-        if is_bit_rejected {
+        if is_declaration_rejected {
             drop(greeted);
-            is_bridge = false;
-            greeted = self.greet(address, is_bridge).await?;
+            declaration = Declaration::None;
+            greeted = self.greet(address, declaration).await?;
         }
 
         let (stream, frames, connack) = greeted;
-        let has_echoes = is_v3_inbound && !is_bridge && is_two_way(spec);
+        let has_echoes = is_v3_inbound && declaration == Declaration::None && is_two_way(spec);
         Ok(Session {
             stream,
             frames,
@@ -179,9 +228,9 @@ impl<'a> Login<'a> {
         })
     }
 
-    async fn greet(&self, address: &str, is_bridge: bool) -> Result<Greeted, Failure> {
+    async fn greet(&self, address: &str, declaration: Declaration) -> Result<Greeted, Failure> {
         let remote = self.remote;
-        let connect = self.connect_packet(is_bridge, remote.password().await?)?;
+        let connect = self.connect_packet(declaration, remote.password().await?)?;
         let mut stream = Box::pin(remote.connect(address)).await?;
         let mut frames = Frames::new(version(&remote.spec), self.publish_bytes_max);
         if let Some(link) = self.link {
@@ -202,7 +251,7 @@ impl<'a> Login<'a> {
 
     fn connect_packet(
         &self,
-        is_bridge: bool,
+        declaration: Declaration,
         password: Option<Vec<u8>>,
     ) -> Result<BytesMut, Failure> {
         let spec = &self.remote.spec;
@@ -216,6 +265,9 @@ impl<'a> Login<'a> {
                 PropertyId::ReceiveMaximum,
                 spec.max_inflight.unwrap_or(INFLIGHT),
             );
+        }
+        if declaration == Declaration::Link {
+            link::add_handshake(&mut properties);
         }
 
         let text = |text: &str| Utf8Str::copy_from(text).map_err(Failure::blocked);
@@ -236,7 +288,7 @@ impl<'a> Login<'a> {
 
         let connect = Connect {
             version: version(spec),
-            is_bridge,
+            is_bridge: declaration == Declaration::Bridge,
             clean_start: false,
             keep_alive_secs: spec.keep_alive.unwrap_or(KEEP_ALIVE_S),
             client_id: text(&self.remote.client_id)?,
@@ -305,6 +357,7 @@ pub(super) fn terms(
             .filter(|seconds| *seconds < u32::MAX),
         aliases_max: granted.u16(PropertyId::TopicAliasMaximum).unwrap_or(0),
         has_echoes,
+        is_mainstem: link::has_handshake(granted),
     })
 }
 

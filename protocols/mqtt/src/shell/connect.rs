@@ -44,9 +44,12 @@ use super::{
     output::Output,
     trace, websocket,
 };
-use crate::codec::{
-    Auth, ConnAck, Connect, DecodeError, Peer, Properties, PropertyId, PropertyWriter, ReasonCode,
-    Utf8Str, Version, Will, packet::PacketType,
+use crate::{
+    codec::{
+        Auth, ConnAck, Connect, DecodeError, Peer, Properties, PropertyId, PropertyWriter,
+        ReasonCode, Utf8Str, Version, Will, packet::PacketType,
+    },
+    link,
 };
 
 /// The window of an MQTT 3 bridge, which cannot announce a Receive Maximum. This is Mosquitto's
@@ -72,6 +75,8 @@ pub(crate) struct LoopStart {
     pub(crate) peer: Peer,
     pub(crate) address: SocketAddr,
     pub(crate) is_bridge: bool,
+    /// True if the client has declared itself a link.
+    pub(crate) is_link: bool,
     pub(crate) has_tls13_tickets: bool,
     /// The maximum number of QoS 1 and 2 messages in flight to the client, until the session
     /// announces another.
@@ -110,6 +115,7 @@ struct OpenedSession {
     granted: Granted,
     meter: Meter,
     guard: Option<Box<Guard>>,
+    is_link: bool,
     auth_success: Option<Auth>,
     /// The value that was chosen for the `%c` of an override, if the client had no id.
     assigned_part: Option<String>,
@@ -200,6 +206,7 @@ pub(crate) async fn open(
         pending = None;
 
         // The session may wait for a disk, and must not keep memory from other logins meanwhile.
+        let is_link = link::has_handshake(&connect.properties);
         let (connect, will) = connect.after_login();
         handshake.release_login_memory();
 
@@ -211,7 +218,7 @@ pub(crate) async fn open(
                 drain: &drain,
             };
             let opening = pin!(open_session(
-                &waiter, identity, will, transport, port, rules
+                &waiter, identity, will, transport, port, rules, is_link
             ));
             waiter.finish(opening).await?
         };
@@ -357,6 +364,7 @@ async fn open_session(
     transport: Transport,
     listener_port: u16,
     rules: &ListenerRules,
+    is_link: bool,
 ) -> Result<OpenedSession, Rejected> {
     let Waiter {
         context, connect, ..
@@ -369,7 +377,7 @@ async fn open_session(
         // The same program may just have closed another connection, whose will must not follow its birth message.
         Box::pin(pacer.catch_up()).await;
     }
-    let granted = grant(context, connect);
+    let granted = grant(context, connect, is_link);
     let request = ConnectRequest {
         client_id: (*caller.client_id).to_owned(),
         clean_start: connect.clean_start,
@@ -419,6 +427,7 @@ async fn open_session(
         granted,
         meter,
         guard: identity.guard,
+        is_link,
         auth_success: identity.auth_success,
         assigned_part: identity.assigned_part,
     })
@@ -462,7 +471,7 @@ fn window(context: &Context, connect: &Connect) -> u16 {
 
 /// Decides the connection's settings. Only a version 5 client can be given another keep alive. An
 /// older client cannot learn of a limit, and so keeps the requested value.
-fn grant(context: &Context, connect: &Connect) -> Granted {
+fn grant(context: &Context, connect: &Connect, is_link: bool) -> Granted {
     let mqtt = &context.config.mqtt;
     let asked = connect.keep_alive_secs;
     let max = mqtt.keep_alive_s_max;
@@ -474,6 +483,9 @@ fn grant(context: &Context, connect: &Connect) -> Granted {
         receive_maximum: context.broker.mqtt().receive_maximum(),
         session_expiry_s: if v3_persistent {
             mqtt.v3_session_expiry_s
+        } else if is_link && connect.session_expiry_secs() > 0 {
+            // A silent site is listed for as long as it has a session.
+            u32::MAX
         } else {
             connect.session_expiry_secs()
         },
@@ -527,6 +539,7 @@ fn begin(
             peer,
             address: handshake.address,
             is_bridge: connect.is_bridge,
+            is_link: entered.is_link,
             has_tls13_tickets,
             window: connected.window,
             receive_maximum: granted.receive_maximum,
@@ -583,6 +596,9 @@ fn connack_properties(
         let data = auth.data().unwrap_or_default();
         // The data comes from a property, so it fits.
         let _ = block.binary(PropertyId::AuthenticationData, &data);
+    }
+    if entered.is_link {
+        link::add_handshake(&mut block);
     }
 
     if explicit {

@@ -57,6 +57,7 @@ use super::{
 };
 use crate::{
     codec::{DecodeError, PacketId, Peer, ReasonCode, packet::PacketType},
+    link::StampReader,
     machine::{Effect, Machine, Options, Outbound as Deliverable, Resume, ResumePhase},
 };
 
@@ -89,6 +90,8 @@ pub(crate) struct Shell<'s> {
     peer: Peer,
     address: SocketAddr,
     is_bridge: bool,
+    /// `Some` if the client has declared itself a link.
+    link: Option<Box<StampReader>>,
     /// True if the client has sent no packet after CONNECT, and so may not have got past the
     /// session tickets of its TLS 1.3 handshake.
     has_unanswered_tickets: bool,
@@ -151,6 +154,7 @@ impl<'s> Shell<'s> {
             peer: start.peer,
             address: start.address,
             is_bridge: start.is_bridge,
+            link: start.is_link.then(Box::default),
             has_unanswered_tickets: start.has_tls13_tickets,
             machine,
             effects,

@@ -145,6 +145,7 @@ mod tests {
                 ("a".to_owned(), "1".to_owned()),
                 ("a".to_owned(), String::new()),
             ],
+            ..broker::MessageProperties::default()
         };
         assert_eq!(properties_up(&properties_down(&message)), message);
         assert_eq!(

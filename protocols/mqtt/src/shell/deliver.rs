@@ -8,6 +8,7 @@ use mainstem_env::Env;
 use super::{aliases::Aliases, convert, mount, output::Output};
 use crate::{
     codec::{EncodeError, Peer, PublishOut},
+    link,
     machine::SendPublish,
 };
 
@@ -37,7 +38,7 @@ impl Unsent {
     }
 }
 
-/// Appends the PUBLISH to `output`.
+/// Appends the PUBLISH to `output`. A link gets the message with a stamp.
 ///
 /// A message that an earlier connection has sent is resent even if it has expired, because the
 /// client may have it and wait for the rest of the exchange.
@@ -46,6 +47,7 @@ pub(crate) fn write(
     peer: &Peer,
     mount_point: Option<&MountPoint>,
     aliases: Option<&mut Aliases>,
+    is_link: bool,
     env: &Env,
     output: &mut Output,
 ) -> Result<(), Unsent> {
@@ -65,6 +67,11 @@ pub(crate) fn write(
     if let Some(mount_point) = mount_point {
         topic = mount_point.strip(topic).ok_or(Unsent::MountPoint)?;
         own_properties = mount::own_properties(mount_point, message);
+    }
+    if is_link {
+        let stamp = link::stamp_of(message, env.now(), &env.timeline());
+        let plain = own_properties.unwrap_or_else(|| convert::properties_down(&message.properties));
+        own_properties = Some(link::stamped(&plain, &stamp));
     }
 
     let encode = || convert::properties_down(&message.properties).raw().clone();

@@ -26,6 +26,7 @@ use mainstem_env::{BoxFuture, Env};
 use super::{convert, mount, spare::SpareSlots};
 use crate::{
     codec::{PacketId, Subscribe, Unsubscribe},
+    link,
     machine::InboundPublish,
 };
 use burst::Burst;
@@ -330,6 +331,6 @@ fn to_broker_publish_in(publish: &InboundPublish, mut topic: String) -> broker::
         qos: convert::qos_up(publish.qos),
         retain: publish.retain,
         packet_id: publish.packet_id.map_or(0, PacketId::get),
-        properties: convert::properties_up(&publish.properties),
+        properties: link::unstamped(&publish.properties, publish.stamp),
     }
 }

@@ -23,7 +23,7 @@ impl PropertyWriter {
     }
 
     /// A block that begins with `properties`.
-    pub(crate) fn after(properties: &Properties) -> Self {
+    pub fn after(properties: &Properties) -> Self {
         Self {
             raw: BytesMut::from(&properties.raw[..]),
             present: properties.present,

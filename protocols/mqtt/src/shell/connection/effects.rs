@@ -33,10 +33,7 @@ impl Shell<'_> {
 
     fn effect(&mut self, effect: Effect<Delivery>) {
         match effect {
-            Effect::Publish(publish) => match self.session.mount_point() {
-                None => self.inbound.publish(publish, self.deadlines.now),
-                Some(mount_point) => self.publish_mounted(mount_point, publish),
-            },
+            Effect::Publish(publish) => self.queue_publish(publish),
             Effect::InvalidPayload(publish) => self.rejected(Rejection::PayloadFormat, &publish),
             Effect::Release(id) => self.inbound.release(self.session, id),
             Effect::Subscribe(subscribe)
@@ -71,6 +68,19 @@ impl Shell<'_> {
                 session_expiry_s: session_expiry_secs,
             }),
             Effect::Close(error) => self.end(End::Protocol(error)),
+        }
+    }
+
+    /// Queues a PUBLISH for the broker.
+    fn queue_publish(&mut self, mut publish: InboundPublish) {
+        if let Some(stamps) = &mut self.link {
+            let env = &self.context.env;
+            publish.stamp = stamps.read(&publish.properties, env.now(), env.wall_ms());
+        }
+
+        match self.session.mount_point() {
+            None => self.inbound.publish(publish, self.deadlines.now),
+            Some(mount_point) => self.publish_mounted(mount_point, publish),
         }
     }
 
@@ -155,6 +165,7 @@ impl Shell<'_> {
             &self.peer,
             mount_point,
             aliases,
+            self.link.is_some(),
             env,
             &mut self.output,
         ) {

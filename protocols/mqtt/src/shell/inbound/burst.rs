@@ -12,8 +12,9 @@ use mainstem_env::Env;
 use super::{ATTEMPT_PAUSE, ATTEMPTS_MAX, to_broker_publish, to_broker_publish_in};
 use crate::{
     codec::{QoS, packet::PacketType},
+    link,
     machine::InboundPublish,
-    shell::{convert, spare::SpareQueue},
+    shell::spare::SpareQueue,
 };
 
 /// The maximum length of a burst. At this length, the cost of an append per publish is negligible.
@@ -151,7 +152,7 @@ impl<'a> Iterator for RestOfBurst<'a> {
         Some(Follower {
             topic: self.topic,
             payload: &publish.payload,
-            properties: convert::properties_up(&publish.properties),
+            properties: link::unstamped(&publish.properties, publish.stamp),
         })
     }
 
