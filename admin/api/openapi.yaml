@@ -59,10 +59,22 @@ paths:
     post:
       operationId: logout
       summary: End the login session of this request
+      description: A session can end itself even if its user has lost Describe.
       x-needs: describe
       requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/Empty'}}}}
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Empty'}}}}
+        default: *rejected
+  /warnings:
+    post:
+      operationId: getWarnings
+      summary: What an operator should know before a change
+      description: Changes nothing, and does not validate the change. The command line and the console show these texts.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/PlannedChange'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/ChangeWarnings'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: 'The change needs security, which is off.'}
         default: *rejected
   /healthz:
     get:
@@ -682,7 +694,7 @@ paths:
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/GroupReset'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: 'No such group, topic or partition.'}
-        '409': {$ref: '#/components/responses/Rejected', description: The group has members.}
+        '409': {$ref: '#/components/responses/Rejected', description: 'The group has members, or `previewed` no longer holds.'}
         default: *rejected
   /mqtt/routes:
     get:
@@ -2395,15 +2407,36 @@ components:
       allOf: [{$ref: '#/components/schemas/Page'}]
       required: [items]
       properties: {items: {type: array, items: {$ref: '#/components/schemas/GroupOffset'}}}
+    PlannedChange:
+      description: One key names the change.
+      oneOf:
+        - {type: object, additionalProperties: false, required: [add_acls], properties: {add_acls: {$ref: '#/components/schemas/Rules'}}}
+        - {type: object, additionalProperties: false, required: [add_user], properties: {add_user: {$ref: '#/components/schemas/UserRoles'}}}
+        - {type: object, additionalProperties: false, required: [set_roles], properties: {set_roles: {$ref: '#/components/schemas/UserRoles'}}}
+        - {type: object, additionalProperties: false, required: [remove_user], properties: {remove_user: {$ref: '#/components/schemas/RemoveUser'}}}
+        - {type: object, additionalProperties: false, required: [add_ban], properties: {add_ban: {$ref: '#/components/schemas/BanTarget'}}}
+        - {type: object, additionalProperties: false, required: [drain], properties: {drain: {$ref: '#/components/schemas/Drain'}}}
+        - {type: object, additionalProperties: false, required: [add_route], properties: {add_route: {$ref: '#/components/schemas/NewMqttRoute'}}}
+        - {type: object, additionalProperties: false, required: [set_link], properties: {set_link: {$ref: '#/components/schemas/LinkOptions'}}}
+        - {type: object, additionalProperties: false, required: [delete_topic], properties: {delete_topic: {$ref: '#/components/schemas/Named'}}}
+    UserRoles:
+      type: object
+      additionalProperties: false
+      required: [name, roles]
+      properties: {name: {type: string}, roles: {type: array, items: {type: string}}}
+    ChangeWarnings: {type: object, required: [warnings], properties: {warnings: {type: array, items: {type: string}}}}
+
     ResetGroup:
       description: >-
-        Without `topic`, every partition that the group has committed in. With it, the group need not exist.
+        Without `topic`, every partition of the topics that the group has committed in. With it, the group need not
+        exist. `previewed` takes the `offsets` of a dry run: exactly those are committed, unless the group has committed
+        in the meantime. The body may have 64 MiB.
       type: object
       additionalProperties: false
       required: [id, to]
       properties: {id: {type: string}, topic: {type: [string, 'null']},
         partition: {type: [integer, 'null'], minimum: 0}, to: {$ref: '#/components/schemas/Origin'},
-        dry_run: {type: boolean}}
+        previewed: {type: [array, 'null'], items: {$ref: '#/components/schemas/MovedOffset'}}, dry_run: {type: boolean}}
     Origin:
       description: An offset is moved to the nearest that the partition has. A time is its first record then or later.
       oneOf:
