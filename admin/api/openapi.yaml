@@ -2234,9 +2234,11 @@ components:
         decoded: {oneOf: [{$ref: '#/components/schemas/Decoded'}, {type: 'null'}]},
         numbers: {oneOf: [{$ref: '#/components/schemas/Numbers'}, {type: 'null'}]}}
     Numbers:
+      description: '`min`, `max` and `last` keep every digit of a 64-bit integer. `mean` is a double.'
       type: object
       required: [min, max, mean, last]
-      properties: {min: {type: number}, max: {type: number}, mean: {type: number}, last: {type: number}}
+      properties: {min: {type: number}, max: {type: number}, mean: {type: number}, last: {type: number},
+        guessed: {type: boolean, description: 'True if a number comes from Protobuf without a schema.'}}
     Decoded:
       description: A binary payload as the text of JSON.
       type: object
