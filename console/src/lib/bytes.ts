@@ -5,6 +5,9 @@ export function bytesOf(content: Binary): Uint8Array<ArrayBuffer> {
   return Uint8Array.from(atob(content.base64), (character) => character.charCodeAt(0));
 }
 
+export const base64Of = (text: string) =>
+  btoa(Array.from(bytesOf({ text }), (byte) => String.fromCharCode(byte)).join(""));
+
 /** Invalid UTF-8 becomes U+FFFD. A character that the cut has split is left out. */
 export function decode(bytes: Uint8Array, isCut: boolean): string {
   return new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes, { stream: isCut });

@@ -2,16 +2,16 @@ import { useEffect, useRef, useState } from "preact/hooks";
 import uPlot from "uplot";
 
 import type { SummaryPage } from "../../api/types";
-import { download } from "../../lib/bytes";
-import { csv } from "../../lib/csv";
+import { saveCsv } from "../../lib/csv";
 import { count, duration, instant } from "../../lib/format";
 import { go, link, place } from "../../lib/router";
 import { maintain } from "../../ui/canvas";
 import { Card } from "../../ui/layout";
-import { Empty, Loading } from "../../ui/notices";
+import { Empty, Loading, Notice } from "../../ui/notices";
 import { type Column, Table } from "../../ui/table";
 import { Code } from "../../ui/text";
 import { type Zoom, zoomByDragging } from "../../ui/zoom";
+import { Axis, figure, meanOf, plain, shortMeanOf } from "./figures";
 import { type Selector, summaries } from "./records";
 import { Problems, Progress, useScan } from "./scan";
 import { joined, LINES_MAX, type Point, Series } from "./series";
@@ -19,16 +19,9 @@ import { joined, LINES_MAX, type Point, Series } from "./series";
 const HEIGHT = 320;
 /** Legible in both themes. The classes `line-0` and so on have the same colours. */
 const COLOURS = ["#14939c", "#8a70e8", "#c77d12", "#d6538a", "#3f9a4d", "#4285e0"];
-const MEASURES = ["max", "min", "mean"] as const;
-
-const digits = new Intl.NumberFormat("en", { maximumSignificantDigits: 7 });
-const figure = (value: number) => (Math.abs(value) < 1e12 ? digits.format(value) : value.toExponential(3));
-
-/** With as many decimals as the readings beside it, and at least two. */
-function meanOf({ mean, last, min, max }: Point): string {
-  const decimals = [last, min, max].map((reading) => digits.format(reading).split(".")[1]?.length ?? 0);
-  return figure(Number(mean.toFixed(Math.min(100, Math.max(2, ...decimals)))));
-}
+/** The most that a character of an axis label takes, and the room beside the label, in pixels. */
+const DIGIT_WIDTH = 7;
+const AXIS_MARGIN = 24;
 
 /** The time of day, as exact as the ticks are apart, and under it the date where that changes. */
 function timeLabels(ticks: number[], apartMs: number): string[] {
@@ -43,6 +36,7 @@ function timeLabels(ticks: number[], apartMs: number): string[] {
 function options(
   lines: number,
   zoom: Zoom | undefined,
+  readings: Axis,
   host: HTMLElement,
   onPoint: (index?: number) => void,
 ): uPlot.Options {
@@ -61,7 +55,13 @@ function options(
     scales: { x: zoom ? { range: [zoom.since, zoom.until] } : {} },
     axes: [
       { ...axis, space: 90, grid: { show: false }, values: (_, ticks, __, ___, apartMs) => timeLabels(ticks, apartMs) },
-      { ...axis, size: 72, grid: { stroke: themed("line"), width: 1 } },
+      {
+        ...axis,
+        size: (_, labels: string[] | null) =>
+          AXIS_MARGIN + DIGIT_WIDTH * Math.max(6, ...(labels ?? []).map((label) => label.length)),
+        grid: { stroke: themed("line"), width: 1 },
+        values: (_, ticks) => ticks.map((tick) => readings.label(tick)),
+      },
     ],
     series: [
       {},
@@ -90,7 +90,7 @@ function columns(isMerged: boolean): Column<Row>[] {
     ["Line", label],
     ["Last", ({ point }) => figure(point.last), "number"],
     ["Min", ({ point }) => figure(point.min), "number"],
-    ["Mean", ({ point }) => meanOf(point), "number"],
+    ["Mean", ({ point }) => figure(shortMeanOf(point)), "number"],
     ["Max", ({ point }) => figure(point.max), "number"],
     ["Readings", ({ point }) => count(point.count), "number"],
   ];
@@ -106,21 +106,30 @@ function Chart({ series, version }: { series: Series; version: number }) {
   const host = useRef<HTMLDivElement>(null);
   const plot = useRef<uPlot>(null);
   const [pointed, setPointed] = useState<number>();
+  const [axis] = useState(() => new Axis());
   const lines = series.lines.size;
   useEffect(() => {
     const element = host.current;
     if (!element) return;
-    const chart = (plot.current = new uPlot(options(lines, series.zoom, element, setPointed), undefined, element));
+    const chart = (plot.current = new uPlot(
+      options(lines, series.zoom, axis, element, setPointed),
+      undefined,
+      element,
+    ));
     zoomByDragging(chart, zoomTo);
     return maintain(chart, element);
-  }, [series, lines]);
+  }, [series, lines, axis]);
   useEffect(() => {
     // More lines may have arrived since this rendering.
     const [times, drawn] = [series.times(), [...series.lines.values()].slice(0, lines)];
     if (drawn.length < lines) return;
-    const values = drawn.flatMap((line) => MEASURES.map((it) => times.map((time) => line.get(time)?.[it] ?? null)));
+    axis.fit(drawn.flatMap((line) => [...line.values()]).reduce(joined));
+    const values = drawn.flatMap((line) => {
+      const heights = times.map((time) => line.get(time)).map((point) => point && axis.heights(point));
+      return [0, 1, 2].map((measure) => heights.map((ofPoint) => ofPoint?.[measure] ?? null));
+    });
     plot.current?.setData([times, ...values]);
-  }, [series, lines, version]);
+  }, [series, lines, axis, version]);
   const time = pointed === undefined ? undefined : series.times()[pointed];
   const rows = [...series.lines].flatMap(([name, line], index) => {
     const point = time === undefined ? [...line.values()].reduce(joined) : line.get(time);
@@ -141,13 +150,14 @@ function Chart({ series, version }: { series: Series; version: number }) {
   );
 }
 
-function save({ lines }: Series) {
+function save({ lines, isGuessed }: Series) {
   const rows = [...lines].flatMap(([name, line]) =>
     [...line]
       .sort(([a], [b]) => a - b)
-      .map(([time, point]) => [name, ...[time, point.count, point.min, point.mean, point.max].map(String)]),
+      .map(([time, point]) => [name, ...[time, point.count, point.min, meanOf(point), point.max].map(plain)]),
   );
-  download("plot.csv", { text: csv([["name", "time_ms", "count", "min", "mean", "max"], ...rows]) });
+  const measures = ["min", "mean", "max"].map((heading) => (isGuessed ? `guessed_${heading}` : heading));
+  saveCsv("plot.csv", [["name", "time_ms", "count", ...measures], ...rows]);
 }
 
 interface PlotProps {
@@ -190,6 +200,7 @@ export function Plot({ selector, field, ageMs, zoom }: PlotProps) {
   return (
     <Card tools={tools}>
       <Problems of={scan} />
+      {series.isGuessed && <Notice tone="warn">No schema fits, so these numbers are guessed as Protobuf.</Notice>}
       {series.lines.size > 0 ? (
         <Chart series={series} version={scan.version} />
       ) : !scan.last ? (

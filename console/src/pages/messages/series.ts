@@ -1,6 +1,7 @@
 // The points of a plot. Pure.
 
 import type { Summary } from "../../api/types";
+import { type Exact, exact } from "../../lib/json";
 import type { Zoom } from "../../ui/zoom";
 
 /** With more names, they are all drawn as one line. */
@@ -9,20 +10,29 @@ const STEPS_MAX = 600;
 /** Fewer than `STEPS_MAX`, so that the step of a zoomed plot never changes. */
 const ZOOM_STEPS_MAX = 512;
 
-export type Point = NonNullable<Summary["numbers"]> & Pick<Summary, "count" | "last_ms">;
+export interface Point extends Pick<Summary, "count" | "last_ms"> {
+  min: Exact;
+  max: Exact;
+  last: Exact;
+  mean: number;
+}
 
 export function joined(old: Point | undefined, point: Point): Point {
   if (!old) return point;
   const count = old.count + point.count;
   const { last, last_ms } = point.last_ms >= old.last_ms ? point : old;
   const mean = old.mean * (old.count / count) + point.mean * (point.count / count);
-  return { count, last, last_ms, mean, min: Math.min(old.min, point.min), max: Math.max(old.max, point.max) };
+  const min = point.min < old.min ? point.min : old.min;
+  const max = point.max > old.max ? point.max : old.max;
+  return { count, last, last_ms, mean, min, max };
 }
 
 /** Doubles its step whenever it has too many. Steps begin at multiples of their length, so two make one of the next. */
 export class Series {
   stepMs = 1;
   isMerged = false;
+  /** Whether a reading comes from Protobuf without a schema. */
+  isGuessed = false;
   /** By name, and then by the start of the step. */
   lines = new Map<string, Map<number, Point>>();
 
@@ -40,7 +50,10 @@ export class Series {
   add(summaries: Summary[]): void {
     for (const { name, time_ms, count, last_ms, numbers } of summaries) {
       const isOutside = this.zoom && (time_ms < this.zoom.since || time_ms >= this.zoom.until);
-      if (numbers && !isOutside) this.put(name, time_ms, { ...numbers, count, last_ms });
+      if (!numbers || isOutside) continue;
+      const [min, max, last] = [exact(numbers, "min"), exact(numbers, "max"), exact(numbers, "last")];
+      this.put(name, time_ms, { min, max, last, mean: numbers.mean, count, last_ms });
+      this.isGuessed ||= numbers.guessed ?? false;
     }
     if (this.lines.size > LINES_MAX) {
       this.isMerged = true;
