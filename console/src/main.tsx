@@ -10,8 +10,19 @@ import { render } from "preact";
 
 import { App } from "./app";
 import { deleteSpools } from "./lib/spool";
+import { ChangeDialog } from "./ui/change-form";
+import { Toast } from "./ui/notices";
+
+// The result of a change must also be shown if the change has ended the login.
+const Console = () => (
+  <>
+    <App />
+    <ChangeDialog />
+    <Toast />
+  </>
+);
 
 const root = document.getElementById("app");
-if (root) render(<App />, root);
+if (root) render(<Console />, root);
 // A browser that blocks storage has nothing to delete.
 deleteSpools().catch(() => undefined);

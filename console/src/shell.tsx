@@ -34,7 +34,7 @@ import { focusHeading } from "./ui/dialog";
 import { Choice } from "./ui/form";
 import { Icon, type IconName } from "./ui/icon";
 import { Heading } from "./ui/layout";
-import { Badge, Empty, Failure, Toast } from "./ui/notices";
+import { Badge, Empty, Failure } from "./ui/notices";
 import { Text } from "./ui/text";
 
 export const theme = persisted<"auto" | "light" | "dark">("localStorage", "theme", "auto");
@@ -213,7 +213,6 @@ export function Shell({ isSecured }: { isSecured: boolean }) {
       <main>
         <Content key={identity} at={at} entry={entry} isSecured={isSecured} />
       </main>
-      <Toast />
     </div>
   );
 }

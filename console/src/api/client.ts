@@ -9,11 +9,18 @@ const QUERY_LENGTH_MAX = 2_000;
 const WITHOUT_BODY: string[] = ["/users", "/acls/check", "/mqtt/routes/test"] satisfies ReadPath[];
 /** Longer than a read of records waits, and than a change waits for the quorum. */
 const TIMEOUT_MS = 60_000;
+const LOGOUT_TIMEOUT_MS = 10_000;
+/** The POSTs that change nothing. */
+const TRIALS: string[] = ["/schemas/check", "/users/import/plan"] satisfies ChangePath[];
+/** The node's words for a failure before the change began. */
+const UNCHANGED = /^starting: |no \w+ was (changed|deleted)$/;
 
 /** Only the node's token is kept, never the password, and only for this tab. */
 export const session = persisted<Changed<"/login"> | null>("sessionStorage", "session", null);
 /** Whether the node has rejected the session. */
 export const lapsed = new Store(false);
+/** The session that the tab has left, and that the node could not be told to end. */
+export const unended = new Store<Changed<"/login"> | null>(null);
 
 export class ApiError extends Error {
   /** `status` is 0 if there was no response. */
@@ -24,6 +31,9 @@ export class ApiError extends Error {
     super(message);
   }
 }
+
+/** A change has failed in a way that leaves open whether the node has made it. */
+export class UnknownOutcome extends ApiError {}
 
 export const isDenial = (error?: Error) => error instanceof ApiError && error.status === 403;
 
@@ -81,13 +91,24 @@ export function read<P extends ReadPath>(path: P, parameters: Parameters<P>, sig
   return send(query ? `${path}?${query}` : path, { signal });
 }
 
-export function change<P extends ChangePath>(
+function isInDoubt({ status, message }: ApiError): boolean {
+  return status === 0 || (status >= 500 && !UNCHANGED.test(message));
+}
+
+export async function change<P extends ChangePath>(
   path: P,
   body: Body<P>,
   parameters?: ChangeParameters<P>,
 ): Promise<Changed<P>> {
   const query = new URLSearchParams(present(parameters ?? {})).toString();
-  return send(query ? `${path}?${query}` : path, { body });
+  const isTrial = TRIALS.includes(path) || (body as { dry_run?: boolean }).dry_run === true;
+  try {
+    return await send<Changed<P>>(query ? `${path}?${query}` : path, { body });
+  } catch (error) {
+    if (error instanceof ApiError && !isTrial && isInDoubt(error))
+      throw new UnknownOutcome(error.status, error.message);
+    throw error;
+  }
 }
 
 export function basic(user: string, password: string): string {
@@ -100,9 +121,21 @@ export async function logIn(authorization: string): Promise<void> {
   lapsed.set(false);
 }
 
+/** Ends `login` at the node, or else records that it is still valid there. */
+export async function endSession(login: Changed<"/login">): Promise<void> {
+  const signal = AbortSignal.timeout(LOGOUT_TIMEOUT_MS);
+  try {
+    await send("/logout", { body: {}, authorization: `Session ${login.token}`, signal });
+    unended.set(null);
+  } catch (error) {
+    const hasEnded = error instanceof ApiError && error.status === 401;
+    unended.set(hasEnded ? null : login);
+  }
+}
+
 export async function logOut(): Promise<void> {
-  // The tab forgets the token even if the node cannot be told.
-  const ended = change("/logout", {}).catch(() => undefined);
+  const login = session.value;
+  // The tab's storage forgets the token even if the node cannot be told.
   session.set(null);
-  await ended;
+  if (login) await endSession(login);
 }

@@ -1,8 +1,29 @@
 import { useLayoutEffect, useState } from "preact/hooks";
 
-import { basic, logIn } from "../api/client";
+import { basic, endSession, logIn, unended } from "../api/client";
+import { dateTime } from "../lib/format";
+import { useStore } from "../lib/store";
 import { Choice, type Fields, Input, onFields, useAction } from "../ui/form";
 import { Failure, Notice } from "../ui/notices";
+
+function Unended() {
+  const login = useStore(unended);
+  const action = useAction();
+  if (!login) return null;
+  return (
+    <Notice tone="bad">
+      The node has not confirmed the logout, so your session may stay valid there until {dateTime(login.expires_at_ms)}.{" "}
+      <button
+        type="button"
+        class="small"
+        aria-disabled={action.isBusy}
+        onClick={() => action.run(() => endSession(login))}
+      >
+        Try again
+      </button>
+    </Notice>
+  );
+}
 
 export function Login({ hasLapsed }: { hasLapsed: boolean }) {
   const [method, setMethod] = useState<"password" | "token">("password");
@@ -22,6 +43,7 @@ export function Login({ hasLapsed }: { hasLapsed: boolean }) {
       <h1>Log in to Mainstem</h1>
       <form class="card form" onSubmit={onFields((fields) => action.run(() => send(fields)))}>
         {hasLapsed && !action.error && <Notice tone="warn">Your session has ended. Log in to go on.</Notice>}
+        <Unended />
         <Choice
           label="Method"
           value={method}

@@ -1,7 +1,7 @@
 import type { ComponentChildren } from "preact";
 import { useRef } from "preact/hooks";
 
-import { isDenial, session } from "../api/client";
+import { isDenial, session, UnknownOutcome } from "../api/client";
 import type { Unreachable } from "../api/types";
 import { legend } from "../lib/commands";
 import { link } from "../lib/router";
@@ -31,6 +31,7 @@ export function Failure({ error, isStale = false }: { error?: Error; isStale?: b
   return (
     <Notice tone="bad">
       {isDenied && <strong>Denied: </strong>}
+      {error instanceof UnknownOutcome && <strong>The outcome is unknown: </strong>}
       <Text of={error.message} max={600} />
       {(isStale || hasLink) && !/[.?!]$/.test(error.message) && "."}
       {isStale && <span> What is shown may be out of date.</span>}
@@ -41,6 +42,18 @@ export function Failure({ error, isStale = false }: { error?: Error; isStale?: b
         </>
       )}
     </Notice>
+  );
+}
+
+export function Warnings({ of: warnings }: { of: string[] }) {
+  return (
+    <>
+      {warnings.map((warning) => (
+        <Notice key={warning} tone="warn">
+          Warning: <Text of={warning} max={600} />
+        </Notice>
+      ))}
+    </>
   );
 }
 

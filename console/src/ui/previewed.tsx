@@ -1,9 +1,9 @@
 import type { ComponentChildren } from "preact";
-import { useState } from "preact/hooks";
 
 import { count } from "../lib/format";
-import { Change } from "./dialog";
+import { Change, type Outcome, type Question } from "./dialog";
 import type { Fields } from "./form";
+import { Notice } from "./notices";
 import { type Column, Table } from "./table";
 
 const ROWS_MAX = 20;
@@ -17,6 +17,8 @@ interface PreviewedProps<B, R> {
   body: (fields: Fields) => B;
   /** The real change also gets the result of its dry run. */
   send: (body: B & { dry_run: boolean }, previewed?: R) => Promise<R>;
+  /** For a request that cannot name what was previewed: the change is made only if a second dry run finds the same. */
+  isRechecked?: boolean;
   /** What the user must see first. With null the change is made at once. */
   preview: (result: R) => ComponentChildren;
   done: (result: R) => ComponentChildren;
@@ -25,29 +27,37 @@ interface PreviewedProps<B, R> {
 
 /** A change that begins with a dry run. Any edit asks for another. */
 export function Previewed<B extends object, R>(props: PreviewedProps<B, R>) {
-  const [seen, setSeen] = useState<{ request: string; shown: ComponentChildren; result: R }>();
+  const { label, title, kind, steps } = props;
+
+  const apply = async (body: B, previewed: R): Promise<Outcome> => ({
+    done: props.done(await props.send({ ...body, dry_run: false }, previewed)),
+  });
+  const question = (body: B, previewed: R, ask: ComponentChildren): Question => ({
+    ask,
+    submit: steps[1],
+    confirm: async () => {
+      const present = props.isRechecked ? await props.send({ ...body, dry_run: true }) : previewed;
+      if (JSON.stringify(present) === JSON.stringify(previewed)) return apply(body, previewed);
+
+      const again = (
+        <>
+          <Notice tone="warn">Nothing was changed, because the preview no longer holds. This is the new one.</Notice>
+          {props.preview(present)}
+        </>
+      );
+      return question(body, present, again);
+    },
+  });
   const run = async (fields: Fields) => {
     const body = props.body(fields);
-    const request = JSON.stringify(body);
-    let result = seen?.request === request ? seen.result : undefined;
-    if (result === undefined) {
-      result = await props.send({ ...body, dry_run: true });
-      const shown = props.preview(result);
-      if (shown !== null) {
-        setSeen({ request, shown, result });
-        return undefined;
-      }
-    }
-    return { done: props.done(await props.send({ ...body, dry_run: false }, result)) };
+    const previewed = await props.send({ ...body, dry_run: true });
+    const ask = props.preview(previewed);
+    return ask === null ? apply(body, previewed) : question(body, previewed, ask);
   };
-  const forget = () => setSeen(undefined);
-  const { label, title, kind, steps } = props;
+
   return (
-    <Change label={label} title={title} kind={kind} submit={seen ? steps[1] : steps[0]} run={run} onOpen={forget}>
-      <div class="form" onInput={forget}>
-        {props.children}
-      </div>
-      {seen?.shown}
+    <Change label={label} title={title} kind={kind} submit={steps[0]} run={run}>
+      {props.children}
     </Change>
   );
 }
