@@ -44,9 +44,9 @@ pub struct StoredSetup {
     /// level 8.
     #[serde(default)]
     pub keeps_role_denies: bool,
-    /// The names of the removed users that keep such a Deny.
+    /// The removed users that keep such a Deny, each with its roles that have one.
     #[serde(default)]
-    pub removed_with_denies: Vec<String>,
+    pub removed_with_denies: BTreeMap<String, Vec<String>>,
     /// All topics except the internal ones.
     pub topics: BTreeMap<String, StoredTopic>,
     pub links: BTreeMap<String, StoredLink>,

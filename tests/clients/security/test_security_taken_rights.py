@@ -139,7 +139,6 @@ def test_the_denies_of_its_roles_stay_with_a_removed_name_until_it_is_added_agai
     assert api.post_status("/users/remove", name=name) == 404
     listed = api.items("/acls/page", user=name)
     assert [acl["permission"] for acl in listed if acl["principal"] == f"Role:{name}"] == ["deny"]
-    assert name in node.cli("export").stderr
 
     node.add_user(name)
     assert granted_by_certificate(node, name) == [True, False]
@@ -159,6 +158,24 @@ def test_the_denies_of_a_removed_name_outlast_a_restart_and_a_restore(make_secur
     target.cli("restore", file)
     assert granted_by_certificate(target, "pump") == [False, False]
     assert Api(target).get("/users")["users"] == []
+    target.stop()
+
+
+def test_the_denies_of_a_removed_name_hold_on_a_cluster_that_is_built_from_an_export(make_secured, tmp_path):
+    source, file = make_secured("exported-source"), tmp_path / "setup.toml"
+    add_held_device(source, "pump")
+    source.cli("user", "remove", "pump")
+    file.write_text(source.cli("export").stdout)
+    acls = Api(source).get("/acls")
+    source.cli("diff", file)
+    source.cli("apply", file)
+    assert Api(source).get("/acls") == acls
+    source.stop()
+
+    target = make_secured("exported-target")
+    target.cli("apply", file)
+    assert granted_by_certificate(target, "pump") == [False, False]
+    assert target.cli("export").stdout == file.read_text()
     target.stop()
 
 

@@ -28,7 +28,7 @@ pub(super) mod tests;
 mod validate;
 mod wire;
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 pub use mainstem_broker_core::rights::USERS_TOPIC;
 use mainstem_broker_core::{BrokerError, Core};
@@ -173,9 +173,9 @@ impl Users {
         self.0.local.table.roles(name, id)
     }
 
-    /// The sorted names of the removed users that keep a Deny of their roles. This passes over all
+    /// The removed users that keep a Deny, each with its roles that have one. This passes over all
     /// users.
-    pub fn removed_with_denies(&self) -> Vec<String> {
+    pub fn removed_with_denies(&self) -> BTreeMap<String, Vec<String>> {
         removed::with_denies(&self.0.core.image(), self.0.local.table.removed_users())
     }
 

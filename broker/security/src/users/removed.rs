@@ -75,22 +75,23 @@ pub(super) fn value(
     }
 }
 
-/// Returns the names among the `removed` users that keep a Deny of their roles, sorted.
-pub(super) fn with_denies(image: &Image, removed: Vec<(String, Vec<String>)>) -> Vec<String> {
+/// Returns those of the `removed` users that keep a Deny, each with its roles that have one.
+pub(super) fn with_denies(
+    image: &Image,
+    removed: Vec<(String, Vec<String>)>,
+) -> BTreeMap<String, Vec<String>> {
     let mut denied_roles: BTreeMap<String, bool> = BTreeMap::new();
-    let mut names = Vec::new();
-    for (name, roles) in removed {
-        let keeps_deny = roles.into_iter().any(|role| {
+    let mut names = BTreeMap::new();
+    for (name, mut roles) in removed {
+        roles.retain(|role| {
             *denied_roles
-                .entry(role)
+                .entry(role.clone())
                 .or_insert_with_key(|role| has_deny(image, role))
         });
-        if keeps_deny {
-            names.push(name);
+        if !roles.is_empty() {
+            names.insert(name, roles);
         }
     }
-
-    names.sort_unstable();
     names
 }
 

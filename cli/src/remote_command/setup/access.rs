@@ -259,14 +259,29 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
+    /// Returns the Denies of removed users that hold without an ACL of their own, also after the apply.
+    fn denies_that_stay_kept(&self) -> BTreeSet<Acl> {
+        let Self { file, cluster, .. } = *self;
+        let mut kept = BTreeSet::new();
+        for (of_user, of_role) in cluster.kept_denies() {
+            let name = of_user.principal.strip_prefix("User:");
+            let is_added_again = name.is_some_and(|name| file.users.contains_key(name));
+            if !is_added_again && file.acls.contains_key(of_role) {
+                kept.insert(of_user);
+            }
+        }
+        kept
+    }
+
     /// Plans the ACLs, and returns whether an Allow is pruned.
     fn acls(&mut self) -> Result<bool, CommandError> {
         let Self { file, cluster, .. } = *self;
+        let kept = self.denies_that_stay_kept();
         let mut added = Vec::new();
         for (acl, line) in file
             .acls
             .iter()
-            .filter(|(acl, _)| !cluster.acls.contains(*acl))
+            .filter(|(acl, _)| !cluster.acls.contains(*acl) && !kept.contains(*acl))
         {
             Authorizer::validate_strictly(acl)
                 .map_err(|error| self.invalid(*line, error.message))?;

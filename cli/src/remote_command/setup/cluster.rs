@@ -9,7 +9,7 @@ use mainstem_admin_api::{
 };
 use mainstem_broker::{
     operator_api::{SchemaInfo, StoredSetup},
-    security::{Acl, QuotaEntity},
+    security::{Acl, Permission, QuotaEntity},
 };
 use mainstem_config::MqttConfig;
 use mainstem_metadata::mqtt_routes::RoutePattern;
@@ -103,6 +103,32 @@ impl Cluster {
             .filter(|ban| matches!(ban.kind, BanKind::User) && ban.until_ms.is_none())
             .map(|ban| ban.value.as_str())
             .collect()
+    }
+
+    /// Returns the Denies that removed users keep. Each is an ACL of that user, with the ACL of the
+    /// role that it stands for.
+    pub(super) fn kept_denies(&self) -> Vec<(Acl, &Acl)> {
+        let mut of_roles: BTreeMap<&str, Vec<&Acl>> = BTreeMap::new();
+        for acl in &self.acls {
+            if acl.permission == Permission::Deny
+                && let Some(role) = acl.principal.strip_prefix("Role:")
+            {
+                of_roles.entry(role).or_default().push(acl);
+            }
+        }
+
+        let mut kept = Vec::new();
+        for (name, roles) in &self.stored.removed_with_denies {
+            let denies = roles.iter().filter_map(|role| of_roles.get(role.as_str()));
+            for &of_role in denies.flatten() {
+                let of_user = Acl {
+                    principal: format!("User:{name}"),
+                    ..of_role.clone()
+                };
+                kept.push((of_user, of_role));
+            }
+        }
+        kept
     }
 
     /// Returns the `retention.ms` that the broker would now choose for a new topic of MQTT.

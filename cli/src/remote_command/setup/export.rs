@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, process::ExitCode};
 
-use mainstem_admin_api::user_import::naming;
 use mainstem_broker::{
     operator_api::{
         OnInvalid, SchemaFile, SchemaFormat, SchemaInfo, StoredLink, StoredTopic, config_loss,
@@ -240,10 +239,14 @@ fn resource(acl: &Acl) -> (&'static str, Value) {
     }
 }
 
-/// Returns one entry for the ACLs that differ only in the operation.
+/// Returns one entry for the ACLs that differ only in the operation. The file has no removed users,
+/// so the Denies that they keep become their own.
 fn acls(cluster: &Cluster) -> Vec<Flattened<Principal>> {
+    let mut all = cluster.acls.clone();
+    all.extend(cluster.kept_denies().into_iter().map(|(acl, _)| acl));
+
     let mut grouped: BTreeMap<Acl, Vec<&str>> = BTreeMap::new();
-    for acl in &cluster.acls {
+    for acl in &all {
         let group = Acl {
             operation: Operation::All,
             ..acl.clone()
@@ -349,8 +352,7 @@ fn with_safe_strings(toml: &str) -> String {
     safe
 }
 
-/// Warns of the bans, the revocations and the Denies of removed users, because a cluster that is built
-/// from the file lacks them.
+/// Warns of the bans and the revocations, because a cluster that is built from the file lacks them.
 fn warn_of_omissions(client: &Client, cluster: &Cluster) -> Result<(), CommandError> {
     let revoked = cert::list::revoked_names(client)?;
     if revoked.is_none() {
@@ -379,15 +381,6 @@ fn warn_of_omissions(client: &Client, cluster: &Cluster) -> Result<(), CommandEr
             "the file leaves out {}, so a cluster that is built from it lets those clients in",
             omitted.join(" and ")
         ));
-    }
-
-    let removed = naming(
-        "the file leaves out the Denies that removed users keep, so retire these names on a cluster \
-         that is built from it",
-        &cluster.stored.removed_with_denies,
-    );
-    if let Some(warning) = removed {
-        output::warn(&warning);
     }
     Ok(())
 }
