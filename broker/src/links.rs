@@ -105,6 +105,18 @@ impl LinkNode {
         self.0.may_be_fenced()
     }
 
+    /// Lists the reasons for which the node is not ready. See [`Core::readiness`].
+    pub fn readiness(&self) -> Vec<String> {
+        self.0.readiness()
+    }
+
+    /// Lists the faults that leave the node ready, and the topics whose publishes wait for the disk.
+    pub fn faults(&self) -> Vec<String> {
+        let mut faults = self.0.degraded();
+        faults.extend(self.0.describe_held_topics());
+        faults
+    }
+
     /// Returns the checker of the ACL rights of `caller`. See [`Core::rights`].
     pub fn rights<'a>(&'a self, caller: &'a Caller) -> Rights<'a> {
         self.0.rights(caller)
@@ -168,14 +180,14 @@ impl LinkNode {
         self.0.leader_ends(id)
     }
 
-    /// Asks a partition's leader for the first offset with a timestamp of `at_least` or later. See
-    /// [`Core::leader_offset_at`].
+    /// Asks a partition's leader for the first record that has arrived at `at_least` or later. See
+    /// [`Core::leader_arrived_since`].
     pub fn leader_offset_at(
         &self,
         id: PartitionId,
         at_least: TimestampMs,
     ) -> BoxFuture<'_, Option<Offset>> {
-        self.0.leader_offset_at(id, at_least)
+        self.0.leader_arrived_since(id, at_least)
     }
 
     /// Returns a reader of a partition's records, wherever the replicas are. See [`Core::reader`].

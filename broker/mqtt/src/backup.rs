@@ -77,7 +77,8 @@ pub fn persistent<'a>(records: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clon
                 Key::Session { client }
                 | Key::Subscription { client, .. }
                 | Key::Intent { client, .. }
-                | Key::Outbound { client },
+                | Key::Outbound { client }
+                | Key::SiteReport { client },
             ) => sessions.contains(client),
             _ => true,
         });

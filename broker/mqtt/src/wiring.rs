@@ -35,6 +35,7 @@ use crate::{
         lifecycle::{EndedClaims, SessionLifecycle, WaitingWills, connect_queue::ConnectQueue},
         presence::ConnectionEvents,
         retained::join::RetainedJoins,
+        site_reports::SiteReports,
         store::{Sessions, writer::SessionWriter},
         subscriptions::Subscriptions,
         wills::{LateWills, Losses, Wills},
@@ -199,6 +200,7 @@ impl Mqtt {
             presence: presence.clone(),
             sessions: sessions.clone(),
             writer: writer.clone(),
+            site_reports: SiteReports::start(&writer),
             joins,
             subscriptions: subscriptions.clone(),
             claims,
@@ -292,6 +294,7 @@ impl Mqtt {
             waiting,
         });
         admin.start_counting_lost()?;
+        admin.start_counting_sites()?;
         Ok(Self {
             connections,
             broadcasts,

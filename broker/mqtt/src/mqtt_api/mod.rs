@@ -8,17 +8,20 @@ mod login;
 mod rebalance;
 mod recipients;
 mod shared;
+mod sites;
 mod trouble;
 
 use std::net::{IpAddr, SocketAddr};
 
 use mainstem_broker_core::query::bounded::list;
-pub use mainstem_broker_core::query::common::{
-    Binary, Error, PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX, Page, Paging, Unreachable,
+pub use mainstem_broker_core::query::{
+    common::{Binary, Error, PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX, Page, Paging, Unreachable},
+    name_search::NameSearch,
 };
 use mainstem_broker_mapping::{MessageProperties, USER_PROPERTIES_MAX};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::sites::SiteCondition;
 pub use self::{
     busiest::{DeviceRate, MqttTopicRate, Ranking, check_ranking_limit},
     fleet::{CountedBranch, Fleet, FleetWaiting, ListedDevice, MessageCount, RetainedValue},
@@ -26,6 +29,10 @@ pub use self::{
     rebalance::{ClientCounts, MOVED_CLIENTS_MAX, MoveClients, NodeClients, RebalanceStep},
     recipients::{PublishReport, Recipients},
     shared::SharedSubscription,
+    sites::{
+        SITE_REPORT_BYTES_MAX, SITE_REPORT_INTERVAL, SITE_REPORT_TOPIC, Site, SiteHealth,
+        SiteLinkState, SiteList, SiteReport, SiteSetAside, SiteState,
+    },
     trouble::{
         AccessFailures, ConnectionEnd, DeviceState, DeviceVerdict, Diagnosis, Grant,
         GrantedSubscription, RejectedConnect, SentPackets, TroubleCount, TroubleSelection,
@@ -44,6 +51,10 @@ pub const TRACE_SECONDS_MAX: u32 = 3_600;
 pub struct Selection {
     /// Restricts a listing of MQTT clients or sessions to the client ids with this prefix.
     pub prefix: String,
+    /// Restricts a listing to the client ids that this search finds. A node of release 0.7.0 ignores
+    /// the search, so the asking node applies it again.
+    #[serde(default)]
+    pub search: NameSearch,
     /// Restricts a listing of MQTT clients or sessions to the user with this name. `None` selects
     /// all users.
     pub user: Option<String>,
@@ -253,6 +264,18 @@ pub struct Retained {
     pub withheld: bool,
 }
 
+/// The retained messages that a deletion by filter has deleted, or would delete in a dry run.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct RetainedDeletion {
+    pub messages: u64,
+    /// The number of matching messages that stay, because the caller may not publish to their topics.
+    pub denied: u64,
+    /// The first few topics that a dry run would clear. Empty after a deletion.
+    pub examples: Vec<String>,
+    /// Identifies the counted messages that are yet to be deleted. `None` once the deletion is over.
+    pub plan: Option<String>,
+}
+
 /// The effect of a user's removal on the user's retained messages.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UserRemoved {
@@ -368,6 +391,24 @@ pub struct Trace {
     /// The nodes that did not answer and so are not recording the packet trace yet. Each read of
     /// the trace asks these nodes again.
     pub unreachable: Vec<Unreachable>,
+}
+
+/// The packet traces that are recording, and the ended ones whose events are still kept.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TraceList {
+    pub items: Vec<ListedTrace>,
+    pub unreachable: Vec<Unreachable>,
+}
+
+/// An entry of a [`TraceList`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListedTrace {
+    pub id: String,
+    pub client_id: String,
+    /// The end of the recording, in milliseconds since the Unix epoch.
+    pub ends_at_ms: i64,
+    /// The time for which the trace goes on recording. Zero if the trace has ended.
+    pub remaining_ms: u64,
 }
 
 /// The packets and other events that the trace of one MQTT client has recorded since a reader's

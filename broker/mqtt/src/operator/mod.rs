@@ -24,12 +24,14 @@ mod publish;
 pub(crate) mod rebalance;
 mod recipients;
 mod retained;
+mod retained_deletion;
 mod retained_values;
 mod retire;
 mod rpc;
 pub(crate) mod sessions;
 pub(crate) mod shared;
 mod sight;
+mod sites;
 mod subscribers;
 mod trace;
 mod tracer;
@@ -176,8 +178,11 @@ impl MqttAdmin {
         Box::pin(async move {
             let range = paging.range()?;
             let limit = range.limit;
+            let search = of.search.clone();
             let answers = self.ask_all(Request::Clients(of, range)).await;
-            Ok(page::merge(answers.of(Answer::into_clients), limit))
+            let mut page = page::merge(answers.of(Answer::into_clients), limit);
+            page.items.retain(|client| search.finds(&client.client_id));
+            Ok(page)
         })
     }
 
@@ -196,11 +201,14 @@ impl MqttAdmin {
             let range = paging.range()?;
             let limit = range.limit;
             let online = of.online;
+            let search = of.search.clone();
             let answers = self.ask_all(Request::Sessions(of, range)).await;
             let mut page = page::merge(answers.of(Answer::into_sessions), limit);
             // A node of release 0.2.0 does not select by state.
             page.items
                 .retain(|session| online.is_none_or(|online| online == session.online));
+            page.items
+                .retain(|session| search.finds(&session.client_id));
             let sight = self.sight(caller);
             for session in &mut page.items {
                 sight.hide_will(session);
@@ -434,6 +442,7 @@ impl MqttAdmin {
             Request::Retire { name, is_dry_run } => {
                 Answer::Retired(Box::pin(retire::here(sessions, &name, is_dry_run)).await?)
             }
+            Request::Traces => Answer::Traces(tracer.list()),
             Request::StopTrace(id) => done(tracer.stop(&id)),
         })
     }

@@ -13,7 +13,7 @@
 //! wills           a will follows the publishes of its connection
 //! claims          this node's ownership of a session
 //! subscriptions   SUBSCRIBE, grants, the trie and the followed partitions
-//! checkpoint, presence, broadcast, retained::join
+//! checkpoint, presence, broadcast, retained::join, site_reports
 //! store           the tables of sessions, and the writer of their records
 //! plan            the trie, and the deliveries of one round of a dispatcher
 //! state, inbox    one session in memory, with its retained phases
@@ -33,6 +33,7 @@ pub(crate) mod plan;
 pub(crate) mod presence;
 pub(crate) mod records;
 pub(crate) mod retained;
+pub(crate) mod site_reports;
 pub(crate) mod state;
 pub(crate) mod store;
 pub(crate) mod subscriptions;

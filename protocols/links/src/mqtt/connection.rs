@@ -26,6 +26,7 @@ use super::{
     login::{READ_BYTES, Session, Terms, explain, lost, malformed},
     outbound::{Outbound, acknowledge},
     rename,
+    report::Reporter,
     subscriptions::Subscriptions,
     two_way::{Contests, Echoes},
 };
@@ -62,6 +63,8 @@ pub(super) struct Connection<'a> {
     frames: Frames,
     /// `None` unless the remote stamps its messages.
     stamps: Option<StampReader>,
+    /// `None` unless the remote takes reports.
+    reporter: Option<Reporter>,
     outbound: Outbound<'a>,
     /// The bytes that are being written. `is_writing` stays true until the socket is flushed.
     out: BytesMut,
@@ -167,7 +170,8 @@ impl<'a> Connection<'a> {
             reader,
             writer,
             frames: session.frames,
-            stamps: terms.is_mainstem.then(StampReader::default),
+            stamps: session.stamps,
+            reporter: terms.is_mainstem.then(Reporter::default),
             outbound: Outbound::new(link, terms, &mut memory.limits, contests, &mut answers),
             out: BytesMut::new(),
             is_writing: false,
@@ -362,6 +366,12 @@ impl<'a> Connection<'a> {
             return;
         }
 
+        // A report is made only when it can be written, so that a slow line does not send old ones.
+        // It does not wait for the subscriptions, whose denial may end each connection.
+        if let Some(reporter) = &mut self.reporter {
+            reporter.check(self.link, &self.terms.peer, now, &mut self.answers);
+        }
+
         if !self.answers.is_empty() {
             self.out = self.answers.split();
         } else if self.is_set_up && self.outbound.publish_at().is_some_and(|at| at <= now) {
@@ -393,8 +403,15 @@ impl<'a> Connection<'a> {
             None
         };
 
+        let report_at = if self.is_writing {
+            None
+        } else {
+            self.reporter.as_ref().map(Reporter::due_at)
+        };
+
         let times = [
             publish_at,
+            report_at,
             self.outbound.due_at(),
             self.outbound.flights.ping_at(),
             self.subscriptions.due_at(),
@@ -555,10 +572,9 @@ impl<'a> Connection<'a> {
                     .map(|name| name.as_str().to_owned())
                     .ok_or_else(|| malformed("it uses a topic alias"))?;
                 let env = &self.link.remote.env;
-                let stamp = self
-                    .stamps
-                    .as_mut()
-                    .and_then(|stamps| stamps.read(&publish.properties, env.now(), env.wall_ms()));
+                let stamp = self.stamps.as_mut().and_then(|stamps| {
+                    stamps.read(&publish.properties, env.uptime(), env.wall_ms())
+                });
                 self.arrive(Arrival::of(publish, topic, stamp))?;
             }
             ServerPacket::SubAck(suback) => self.subscriptions.subscribed(&suback)?,

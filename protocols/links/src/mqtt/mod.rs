@@ -10,6 +10,7 @@
 //!   conflicts.rs      whose retained message stays        overwritten.rs  values to store again
 //!   client.rs         an ordinary client, which is no link  lanes.rs  the rate that applies to a message
 //!   unfit.rs          inbound messages that this cluster rejects
+//!   report.rs         the link's own state, for a Mainstem remote
 //!   response_topic.rs  the topic of a reply, on the other side
 //! ```
 
@@ -25,6 +26,7 @@ mod lanes;
 mod login;
 mod outbound;
 mod overwritten;
+mod report;
 mod response_topic;
 mod subscriptions;
 mod throttle;

@@ -17,6 +17,7 @@ mod reports;
 mod resume;
 mod route_memo;
 mod search;
+mod site_report;
 mod step;
 mod takeover;
 mod takes;
@@ -32,6 +33,7 @@ use super::{
     lifecycle::{SessionLifecycle, connect_queue::ConnectQueue},
     presence::ConnectionEvents,
     retained::join::RetainedJoins,
+    site_reports::SiteReports,
     store::{Sessions, writer::SessionWriter},
     subscriptions::Subscriptions,
     wills::Wills,
@@ -56,6 +58,7 @@ pub(crate) struct Connections {
     pub(crate) presence: Arc<Reporter>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) writer: Arc<SessionWriter>,
+    pub(crate) site_reports: Arc<SiteReports>,
     pub(crate) joins: Arc<RetainedJoins>,
     pub(crate) subscriptions: Arc<Subscriptions>,
     pub(crate) claims: Arc<Claims>,

@@ -31,12 +31,14 @@
 //! 11                   -> shared subscriptions: see `share/takes.rs`
 //! 12, 13               -> presence: see `presence/records.rs`
 //! 14 node              -> from feature level 4: how far its quiet sessions have got ([`progress`])
+//! 15 client            -> from feature level 8: the last report of a site's link ([`site`])
 //! 20                   -> links: see `links.rs`
 //! ```
 
 mod outbound;
 pub(crate) mod packed;
 pub(crate) mod progress;
+pub(crate) mod site;
 pub(crate) mod vector;
 
 use std::{net::IpAddr, sync::Arc};
@@ -76,6 +78,7 @@ pub(super) const CLAIM: u8 = 5;
 pub(super) const VECTOR: u8 = 6;
 pub(super) const WILL: u8 = 10;
 pub(super) const PROGRESS: u8 = 14;
+pub(super) const SITE_REPORT: u8 = 15;
 
 /// The key of a record in `__mqtt_sessions`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,6 +110,10 @@ pub(crate) enum Key<'a> {
     Will {
         client: &'a str,
         epoch: u32,
+    },
+    /// The key of the last report of a client that is another cluster's link.
+    SiteReport {
+        client: &'a str,
     },
     Vector {
         id: VectorId,
@@ -199,6 +206,7 @@ impl<'a> Key<'a> {
             Self::Outbound { client } => (OUTBOUND, client),
             Self::Claim { client } => (CLAIM, client),
             Self::Will { client, .. } => (WILL, client),
+            Self::SiteReport { client } => (SITE_REPORT, client),
             Self::Vector { id } => return [&[VECTOR], &id.0[..]].concat().into(),
         };
 
@@ -240,6 +248,7 @@ impl<'a> Key<'a> {
             },
             OUTBOUND => Self::Outbound { client: name },
             CLAIM => Self::Claim { client: name },
+            SITE_REPORT => Self::SiteReport { client: name },
             WILL => Self::Will {
                 client: name,
                 epoch: reader.u32()?,
@@ -254,7 +263,7 @@ impl<'a> Key<'a> {
 pub(super) fn is_of_client(kind: u8) -> bool {
     matches!(
         kind,
-        SESSION | SUBSCRIPTION | INTENT | OUTBOUND | CLAIM | WILL
+        SESSION | SUBSCRIPTION | INTENT | OUTBOUND | CLAIM | WILL | SITE_REPORT
     )
 }
 

@@ -136,6 +136,7 @@ proptest! {
             Key::Intent { client: &client, packet_id },
             Key::Outbound { client: &client },
             Key::Claim { client: &client },
+            Key::SiteReport { client: &client },
             Key::Will { client: &client, epoch: packet_id.into() },
         ];
         let mut encoded: Vec<Bytes> = keys.iter().map(Key::encode).collect();

@@ -218,13 +218,15 @@ impl Owners {
         Some(ReplayedSession::decode(&known.table, client, stored))
     }
 
-    /// Returns the keys of the client's subscription and QoS 2 records that are left from an ended
-    /// session, because the tombstones are not applied.
+    /// Returns the keys of the client's subscriptions, QoS 2 records and report that are left from an
+    /// ended session, because the tombstones are not applied.
     pub(crate) fn undeleted(&self, client: &str) -> Vec<Bytes> {
         let mut keys = Vec::new();
         let known = self.part_of(client).known.lock();
         known.table.read(client, |key, _| {
-            if let Some(Key::Subscription { .. } | Key::Intent { .. }) = Key::decode(key) {
+            if let Some(Key::Subscription { .. } | Key::Intent { .. } | Key::SiteReport { .. }) =
+                Key::decode(key)
+            {
                 keys.push(Bytes::copy_from_slice(key));
             }
             true
@@ -247,6 +249,12 @@ impl Owners {
 
     pub(crate) fn vector_count(&self) -> usize {
         let count = |part: &SessionsPartition| part.known.lock().table.vector_count();
+        self.parts.iter().map(count).sum()
+    }
+
+    /// Returns the number of sessions in the cluster that have a site's report.
+    pub(crate) fn site_count(&self) -> usize {
+        let count = |part: &SessionsPartition| part.known.lock().table.sites().len();
         self.parts.iter().map(count).sum()
     }
 

@@ -108,6 +108,7 @@ impl SessionWriter {
                 records.extend(entry.due_marks(state));
             }
             records.extend(entry.intent_tombstones(&state.unfinished_pubrels()));
+            records.extend(state.take_site_report(client));
             records.push(encode::session(client, state));
             if part == OfflineWrite::Whole {
                 records.push(encode::outbound(client, state));

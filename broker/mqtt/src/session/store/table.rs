@@ -22,8 +22,8 @@ use mainstem_record::Member;
 
 use super::record_set::{Record, RecordSet};
 use crate::session::records::{
-    CLAIM, PROGRESS, SESSION, SUBSCRIPTION, SessionHead, SessionRecord, VECTOR, WILL, claim_of,
-    decode_claim, is_of_client,
+    CLAIM, PROGRESS, SESSION, SITE_REPORT, SUBSCRIPTION, SessionHead, SessionRecord, VECTOR, WILL,
+    claim_of, decode_claim, is_of_client,
     packed::{reference, unpack},
     progress::ProgressRecord,
     vector::VectorId,
@@ -47,6 +47,8 @@ pub(crate) struct SessionTable {
     /// them. The key `None` counts the sessions without an ownership claim.
     offline: BTreeMap<Option<Member>, usize>,
     vectors: BTreeMap<VectorId, Vector>,
+    /// The client ids of the sessions that have a site's report.
+    sites: BTreeSet<Arc<str>>,
     /// The nodes' progress records, which advance the positions of quiet sessions, each with its
     /// key. There are at most two per node.
     progress: Vec<(Box<[u8]>, ProgressRecord)>,
@@ -118,6 +120,12 @@ impl SessionTable {
         stored.0.set(key, value);
         let after = stored.indexed();
 
+        if key == [SITE_REPORT] {
+            match value {
+                Some(_) => self.sites.insert(client.clone()),
+                None => self.sites.remove(&client),
+            };
+        }
         if stored.0.is_empty() {
             self.sessions.remove(&client);
         }
@@ -182,6 +190,11 @@ impl SessionTable {
     /// `__mqtt_sessions`. The owner `None` stands for the sessions without a claim.
     pub(crate) fn offline(&self) -> impl Iterator<Item = (Option<Member>, usize)> {
         self.offline.iter().map(|(owner, count)| (*owner, *count))
+    }
+
+    /// Returns the client ids of the sessions that have a site's report.
+    pub(crate) fn sites(&self) -> &BTreeSet<Arc<str>> {
+        &self.sites
     }
 
     pub(crate) fn session_count(&self) -> usize {
@@ -291,6 +304,11 @@ impl StoredSession {
             .iter()
             .filter_map(|record| record.key.strip_prefix(&[SUBSCRIPTION]));
         filters.filter_map(|filter| std::str::from_utf8(filter).ok())
+    }
+
+    /// Returns the undecoded value of the site's last report, if the client has sent one.
+    pub(crate) fn site_report(&self) -> Option<&[u8]> {
+        self.value(SITE_REPORT)
     }
 
     /// Whether the session's last connection is recorded as ended.

@@ -1,6 +1,6 @@
 //! Carries out the machine's effects, and encodes packets into the output.
 
-use mainstem_broker::{Delivery, MountPoint, Rejection};
+use mainstem_broker::{Delivery, MountPoint, Rejection, mqtt_api::SITE_REPORT_TOPIC};
 
 use super::{Shell, convert, deliver};
 use crate::{
@@ -74,13 +74,26 @@ impl Shell<'_> {
     /// Queues a PUBLISH for the broker.
     fn queue_publish(&mut self, mut publish: InboundPublish) {
         if let Some(stamps) = &mut self.link {
+            if publish.receipt.is_none() && publish.topic.as_str() == SITE_REPORT_TOPIC {
+                return self.report_site(&publish);
+            }
+
             let env = &self.context.env;
-            publish.stamp = stamps.read(&publish.properties, env.now(), env.wall_ms());
+            publish.stamp = stamps.read(&publish.properties, env.uptime(), env.wall_ms());
         }
 
         match self.session.mount_point() {
             None => self.inbound.publish(publish, self.deadlines.now),
             Some(mount_point) => self.publish_mounted(mount_point, publish),
+        }
+    }
+
+    /// Passes on a link's report about itself. A report is no message, so neither the ACLs nor the
+    /// mount point apply.
+    #[cold]
+    fn report_site(&mut self, publish: &InboundPublish) {
+        if let Err(rejection) = self.session.report_site(&publish.payload) {
+            self.rejected(rejection, publish);
         }
     }
 

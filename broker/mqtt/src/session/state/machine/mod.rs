@@ -17,6 +17,7 @@ mod delivery;
 mod life;
 mod publishes;
 mod retained;
+mod site_report;
 mod stored;
 mod subscriptions;
 mod violations;
@@ -87,6 +88,10 @@ pub(crate) struct SessionState {
     /// The keys in `__mqtt_sessions` of the same client's earlier session that may still have to be
     /// deleted, because their tombstones are not known to be stored.
     undeleted: Vec<bytes::Bytes>,
+    /// True if `__mqtt_sessions` may have a site's report for this session.
+    has_site_report: bool,
+    /// The value of the site's newest report until it is written. Boxed, because few sessions have one.
+    unwritten_site_report: Option<Box<bytes::Bytes>>,
     /// The will of the current or last connection, until the will is published or dropped.
     will: Option<Box<Will>>,
     /// The node that has or had the will's connection. `None` below feature level 5.
@@ -145,6 +150,8 @@ impl SessionState {
             has_records: false,
             was_persistent: false,
             undeleted: Vec::new(),
+            has_site_report: false,
+            unwritten_site_report: None,
             will: None,
             will_origin: None,
             caller,

@@ -54,6 +54,7 @@ pub(crate) struct ReplayedSession {
     /// The client's unpublished wills that have their own records, by the session epoch of each
     /// will's connection.
     due_wills: BTreeMap<u32, SessionRecord>,
+    has_site_report: bool,
 }
 
 // === impl ReplayedSession ===
@@ -79,6 +80,7 @@ impl ReplayedSession {
             Key::Will { epoch, .. } => {
                 self.due_wills.insert(epoch, SessionRecord::decode(value)?);
             }
+            Key::SiteReport { .. } => self.has_site_report = true,
             Key::Vector { .. } => return None,
         }
         Some(())
@@ -192,6 +194,8 @@ impl SessionState {
         self.expire();
         self.id = id;
         self.was_persistent = false;
+        self.has_site_report = false;
+        self.unwritten_site_report = None;
         self.subscriptions.clear();
         self.has_restored_subscriptions = false;
         self.subscriptions_version += 1;
@@ -304,6 +308,9 @@ impl SessionState {
             .into_iter()
             .map(|packet_id| Key::Intent { client, packet_id }.encode());
         keys.extend(intents);
+        if self.has_site_report {
+            keys.push(Key::SiteReport { client }.encode());
+        }
         keys.push(Key::Outbound { client }.encode());
         keys.push(Key::Session { client }.encode());
         keys
@@ -336,6 +343,7 @@ impl SessionState {
         let mut state = Self::new([0; 16], caller, user, limits);
         state.claimed_for = session.claimed_for.or(state.claimed_for);
         state.has_records = true;
+        state.has_site_report = session.has_site_report;
         state.was_persistent = !session.subscriptions.is_empty() || !session.intents.is_empty();
         state.ownership = session
             .claim

@@ -1,0 +1,43 @@
+//! Checks the report that a link sends about itself, and passes it on to be stored.
+
+use mainstem_broker_mqtt_base::Rejection;
+use mainstem_metadata::FeatureLevel;
+
+use super::handle::Session;
+use crate::{
+    mqtt_api::{SITE_REPORT_BYTES_MAX, SiteReport},
+    session::records::site::SiteRecord,
+};
+
+impl Session {
+    /// Takes the payload of a link's report. Below feature level 8 the report is ignored.
+    ///
+    /// # Errors
+    /// The report is too large or malformed, or the cluster has too many sites for another.
+    pub fn report_site(&self, json: &[u8]) -> Result<(), Rejection> {
+        if self.client_id().len() + json.len() > SITE_REPORT_BYTES_MAX {
+            return Err(Rejection::TooLarge);
+        }
+        let report = SiteReport::parse(json).ok_or(Rejection::PayloadFormat)?;
+
+        let core = &self.connections.core;
+        if core.image().feature_level < FeatureLevel::V8 {
+            return Ok(());
+        }
+
+        let reports = &self.connections.site_reports;
+        if !reports.admit(&self.entry.client_id) {
+            return Err(Rejection::Quota);
+        }
+
+        let record = SiteRecord {
+            received_ms: core.env.wall_ms(),
+            condition: report.condition(),
+            json,
+        };
+        let value = record.encode();
+        self.entry.state.lock().note_site_report(self.epoch, value);
+        reports.enqueue(&self.entry);
+        Ok(())
+    }
+}
