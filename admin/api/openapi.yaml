@@ -215,7 +215,7 @@ paths:
       summary: Topics by name
       x-needs: describe
       parameters:
-        - {name: search, in: query, schema: {type: string}, description: Part of the name.}
+        - {name: search, in: query, schema: {type: string}, description: 'Part of the name, in any case.'}
         - {name: internal, in: query, schema: {type: boolean, default: false}, description: Also list internal topics.}
         - {name: rates, in: query, schema: {type: boolean, default: false}, description: Adds `per_second` to each topic.}
         - &limit {$ref: '#/components/parameters/limit'}
@@ -559,7 +559,10 @@ paths:
         - {name: direction, in: query, schema: {type: string, enum: [forward, backward], default: forward}}
         - {name: from, in: query, schema: {type: string, enum: [earliest, latest]}}
         - {name: offset, in: query, schema: {type: integer, minimum: 0}}
-        - {name: time_ms, in: query, schema: {type: integer, minimum: 0}}
+        - &fromTime {name: time_ms, in: query, schema: {type: integer, minimum: 0},
+          description: 'A forward read selects the records with this timestamp or a later one, on all its pages.'}
+        - {name: seek, in: query, schema: {type: boolean},
+          description: 'Takes `time_ms` only as a position, as a Kafka consumer does, so older records may follow. Give it with each page.'}
         - {name: cursor, in: query, schema: {type: string}, description: '`next` or `tail` of a page.'}
         - {name: until, in: query, schema: {type: string}, description: '`tail` of a page, at which the read ends.'}
         - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
@@ -572,13 +575,13 @@ paths:
         - {name: all_fields, in: query, schema: {type: boolean},
           description: 'Adds `all_fields` to each record. It implies `decode`, and excludes `bytes_max`.'}
         - &text {name: text, in: query, schema: {type: string},
-          description: 'Only records whose value, MQTT topic, key or headers contain this text.'}
+          description: 'Only records whose value, MQTT topic, key or headers contain this text. A value is also searched as it is decoded.'}
         - &where {name: where, in: query, schema: {type: string},
           description: 'Only records whose payload meets this condition, such as `celsius>30 and not (mode=off or state="door open")`.'}
         - &decode {name: decode, in: query, schema: {type: string, enum: [auto, all, json, cbor, msgpack]},
           description: 'How payloads are read. With it, CBOR and MessagePack are also given as `decoded`, and with `all` every known encoding is.'}
         - {name: fields, in: query, schema: {type: string}, description: 'Up to 16 paths, separated by commas.'}
-        - {name: client_id, in: query, schema: {type: string}, description: Only records that this MQTT client has published.}
+        - &publisher {name: client_id, in: query, schema: {type: string}, description: Only records that this MQTT client has published.}
       responses: &readRecords
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/RecordPage'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: No such topic or partition.}
@@ -599,7 +602,7 @@ paths:
         - {name: filter, in: query, schema: {type: string}, description: An MQTT topic filter.}
         - {name: from, in: query, schema: {type: string, enum: [earliest, latest]}}
         - {name: offset, in: query, schema: {type: integer, minimum: 0}}
-        - {name: time_ms, in: query, schema: {type: integer, minimum: 0}}
+        - *fromTime
         - {name: cursor, in: query, schema: {type: string}, description: '`next` or `tail` of a page.'}
         - {name: until, in: query, schema: {type: string}, description: '`tail` of a page, at which the read ends.'}
         - *toOffset
@@ -607,6 +610,7 @@ paths:
         - *text
         - *where
         - *decode
+        - *publisher
         - {name: field, in: query, schema: {type: string}, description: Measures this field where it is a number.}
         - {name: step_ms, in: query, schema: {type: integer, minimum: 1}, description: Groups also by steps of time.}
         - {name: merged, in: query, schema: {type: boolean}, description: All names count as the empty name.}
@@ -634,7 +638,7 @@ paths:
       operationId: listGroups
       summary: Consumer groups by id
       x-needs: describe
-      parameters: [{name: search, in: query, schema: {type: string}, description: Part of the id.}, *limit, *cursor]
+      parameters: [{name: search, in: query, schema: {type: string}, description: 'Part of the id, in any case.'}, *limit, *cursor]
       responses: &listGroups
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/GroupPage'}}}}
         default: *rejected
@@ -738,6 +742,7 @@ paths:
       x-needs: describe
       parameters:
         - {name: prefix, in: query, schema: {type: string}, description: The start of the client id.}
+        - {name: search, in: query, schema: {type: string}, description: 'Part of the client id, in any case.'}
         - {name: user, in: query, schema: {type: string}}
         - *limit
         - *cursor
@@ -776,6 +781,7 @@ paths:
       x-needs: describe
       parameters:
         - {name: prefix, in: query, schema: {type: string}, description: The start of the client id.}
+        - {name: search, in: query, schema: {type: string}, description: 'Part of the client id, in any case.'}
         - {name: user, in: query, schema: {type: string}}
         - {name: online, in: query, schema: {type: boolean}, description: "Only those with a connection, or without one."}
         - *limit
@@ -811,6 +817,7 @@ paths:
       x-needs: describe
       parameters:
         - {name: prefix, in: query, schema: {type: string}, description: The start of the client id.}
+        - {name: search, in: query, schema: {type: string}, description: 'Part of the client id, in any case.'}
         - {name: user, in: query, schema: {type: string}}
         - {name: online, in: query, schema: {type: boolean}, description: "Only those with a connection, or without one."}
         - {name: address, in: query, schema: {type: string},
@@ -844,6 +851,7 @@ paths:
       x-needs: describe
       parameters:
         - {name: prefix, in: query, schema: {type: string}, description: The start of the client id.}
+        - {name: search, in: query, schema: {type: string}, description: 'Part of the client id, in any case.'}
         - {name: state, in: query, schema: {$ref: '#/components/schemas/Trouble'}}
         - {name: has_session, in: query, schema: {type: boolean}}
         - *limit
@@ -916,6 +924,7 @@ paths:
       x-needs: describe
       parameters:
         - {name: filter, in: query, schema: {type: string, default: '#'}}
+        - {name: search, in: query, schema: {type: string}, description: 'Part of the topic, in any case.'}
         - {name: values, in: query, schema: {type: boolean, default: false}, description: Adds `payload` to each message.}
         - *limit
         - *cursor
@@ -944,7 +953,9 @@ paths:
       operationId: countRetained
       summary: The number of retained messages that a filter matches
       x-needs: describe
-      parameters: [{name: filter, in: query, schema: {type: string, default: '#'}}]
+      parameters:
+        - {name: filter, in: query, schema: {type: string, default: '#'}}
+        - {name: search, in: query, schema: {type: string}, description: 'Part of the topic, in any case.'}
       responses: &countRetained
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/MessageCount'}}}}
         default: *rejected
@@ -1024,6 +1035,20 @@ paths:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/MqttTopicRanking'}}}}
         default: *rejected
     post: {operationId: rankMqttTopicsByPost, x-needs: describe, requestBody: *lookup, responses: *rankMqttTopics}
+  /mqtt/retained/delete-matching:
+    post:
+      operationId: deleteMatchingRetained
+      summary: Count the retained messages that a filter matches, and then delete those
+      description: >-
+        Send `dry_run` first, and then the `plan` of each response until it is null. A message that is published after
+        the dry run stays, so a plan may be repeated, at any node.
+      x-needs: alter
+      x-also-needs: Write on each MQTT topic
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/DeleteMatching'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/RetainedDeletion'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: The plan would now delete more than it has counted.}
+        default: *rejected
   /mqtt/publish:
     post:
       operationId: publish
@@ -1036,6 +1061,14 @@ paths:
       requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/NewMessage'}}}}
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Published'}}}}
+        default: *rejected
+  /mqtt/traces:
+    get:
+      operationId: listTraces
+      summary: The running traces, and the ended ones that can still be read
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/TraceList'}}}}
         default: *rejected
   /mqtt/traces/start:
     post:
@@ -1076,6 +1109,7 @@ paths:
       x-needs: describe
       parameters:
         - {name: prefix, in: query, schema: {type: string}, description: The start of the name.}
+        - {name: search, in: query, schema: {type: string}, description: 'Part of the name, in any case.'}
         - {name: after, in: query, schema: {type: string}, description: '`next` of the page before.'}
         - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 100000, default: 1000}}
       responses:
@@ -1189,7 +1223,7 @@ paths:
       summary: ACLs in pages
       x-needs: describe
       parameters:
-        - {name: search, in: query, schema: {type: string}, description: Part of the principal or the name.}
+        - {name: search, in: query, schema: {type: string}, description: 'Part of the principal or the name, in any case.'}
         - {name: user, in: query, schema: {type: string}, description: 'Only the ACLs of this user, of its stored roles and of `User:*`.'}
         - *limit
         - *cursor
@@ -1250,7 +1284,7 @@ paths:
       operationId: setQuotas
       summary: Set quotas, and get all of the entity
       x-needs: alter
-      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/EntityQuotas'}}}}
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/SetQuotas'}}}}
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/EntityQuotas'}}}}
         default: *rejected
@@ -1366,6 +1400,14 @@ paths:
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Link'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: No such link.}
+        default: *rejected
+  /links/sites:
+    get:
+      operationId: listSites
+      summary: The sites whose links report to this cluster, the worst first
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/SiteList'}}}}
         default: *rejected
   /links/add:
     post:
@@ -1813,8 +1855,9 @@ components:
         the whole cluster is upgraded. `last_disconnect` is null unless the session's node remembers one.
       type: object
       allOf: [{$ref: '#/components/schemas/Session'}]
-      required: [waiting, last_disconnect]
+      required: [waiting, last_disconnect, trouble]
       properties:
+        trouble: {oneOf: [{$ref: '#/components/schemas/DeviceVerdict'}, {type: 'null'}], description: Null unless the device is in trouble.}
         waiting: {oneOf: [{$ref: '#/components/schemas/MessageCount'}, {type: 'null'}]}
         last_disconnect: {oneOf: [{$ref: '#/components/schemas/LastDisconnect'}, {type: 'null'}]}
     DevicePage:
@@ -1893,14 +1936,19 @@ components:
       properties: {client_id: {type: string}, has_session: {type: boolean}, verdict: {$ref: '#/components/schemas/DeviceVerdict'}}
     TroubledPage:
       allOf: [{$ref: '#/components/schemas/Page'}]
-      required: [items, evicted]
+      required: [items, evicted, covered_seconds]
       properties: {items: {type: array, items: {$ref: '#/components/schemas/TroubledDevice'}},
+        covered_seconds: {$ref: '#/components/schemas/CoveredSeconds'},
         evicted: {type: boolean, description: 'A node has evicted older entries, so devices may be missing.'}}
+    CoveredSeconds:
+      description: The time for which all lost devices are known, or null for the whole 7 days. A restart can shorten it.
+      type: [integer, 'null']
     TroubleSummary:
       description: A count that is not `complete` is a lower bound. The count of `failing` is left out while it is 0.
       type: object
-      required: [counts, waves, unreachable]
+      required: [counts, waves, covered_seconds, unreachable]
       properties:
+        covered_seconds: {$ref: '#/components/schemas/CoveredSeconds'}
         counts: {type: array, items: {type: object, required: [state, devices, complete],
           properties: {state: {$ref: '#/components/schemas/Trouble'}, devices: {type: integer}, complete: {type: boolean}}}}
         waves: {type: array, items: {type: object, required: [kind, count, text],
@@ -2058,6 +2106,8 @@ components:
       required: [name, value, display, read_only, source, doc]
       properties: {name: {type: string}, value: {type: [string, 'null']}, display: {type: [string, 'null']},
         read_only: {type: boolean},
+        overrides: {description: 'In the configs of all nodes, the nodes that have a value of their own instead. Absent if there is none.',
+          type: array, items: {type: object, required: [node, display], properties: {node: {type: integer}, display: {type: string}}}},
         source: {type: string, enum: [topic, group, broker, cluster, file, default]}, doc: {type: string}}
     AlterTopic:
       description: Sizes and durations may have units. A key in `unset` inherits its value again.
@@ -2240,7 +2290,7 @@ components:
       properties: {min: {type: number}, max: {type: number}, mean: {type: number}, last: {type: number},
         guessed: {type: boolean, description: 'True if a number comes from Protobuf without a schema.'}}
     Decoded:
-      description: A binary payload as the text of JSON.
+      description: A binary payload as the text of JSON. `protobuf_numbers` is a guess at Protobuf without a schema.
       type: object
       required: [encoding, json]
       properties: {encoding: {type: string, enum: [cbor, msgpack, protobuf, protobuf_numbers, avro, sparkplug, framed_json]},
@@ -2284,7 +2334,8 @@ components:
         mqtt: {oneOf: [{$ref: '#/components/schemas/MqttView'}, {type: 'null'}]},
         decoded: {$ref: '#/components/schemas/Decoded'},
         all_fields: {type: object, additionalProperties: {type: string},
-          description: 'The text of each field, by path. It is absent if the payload exceeds a limit.'},
+          description: 'The text of each field, by path. It is absent if the payload exceeds a limit. The paths of Protobuf without a schema begin with `guessed.`.'},
+        fields_guessed: {type: boolean, description: 'True if the values in `fields` come from Protobuf without a schema.'},
         fields: {type: array, items: {oneOf: [{$ref: '#/components/schemas/Excerpt'}, {type: 'null'}]}}}
     Excerpt:
       description: Bytes or their start. `bytes` is the size of the whole.
@@ -2332,10 +2383,11 @@ components:
       minItems: 2
       maxItems: 2
     Produced:
-      description: '`records` has the order of the request.'
+      description: '`records` has the order of the request. `created` is present if the topic did not exist before.'
       type: object
       required: [topic, records]
-      properties: {topic: {type: string}, records: {type: array, items: {$ref: '#/components/schemas/Position'}}}
+      properties: {topic: {type: string}, records: {type: array, items: {$ref: '#/components/schemas/Position'}},
+        created: {type: boolean}}
     Position:
       type: object
       required: [partition, offset]
@@ -2345,12 +2397,12 @@ components:
       description: >-
         `node` is its coordinator, and `state` is Kafka's, such as `Empty` or `Stable`. `lag` is null without commits,
         or if a leader has not answered. It omits partitions without a commit; `uncommitted_partitions` counts
-        them, if there are any.
+        them, if there are any. `lost` is the sum over its partitions. Unless that is 0, `lag_time` has no trend.
       type: object
-      required: [id, node, state, group_type, protocol_type, members, lag, lag_time, last_commit_ms]
+      required: [id, node, state, group_type, protocol_type, members, lag, lost, lag_time, last_commit_ms]
       properties: {id: {type: string}, node: {type: integer}, state: {type: string},
         group_type: {type: string, enum: [classic, consumer, share]}, protocol_type: {type: string},
-        members: {type: integer}, lag: {type: [integer, 'null']}, uncommitted_partitions: {type: integer},
+        members: {type: integer}, lag: {type: [integer, 'null']}, lost: {type: integer}, uncommitted_partitions: {type: integer},
         lag_time: {oneOf: [{$ref: '#/components/schemas/LagTime'}, {type: 'null'}]}, last_commit_ms: {type: [integer, 'null']}}
     LagTime:
       description: >-
@@ -2399,12 +2451,13 @@ components:
       description: >-
         A partition that the group has committed in or is assigned. Its lag is null without a commit. In a share group,
         `committed` is the group's start offset, `lag` omits the records that are done, and `member_id` is null.
+        `lost` counts the offsets from the commit to `start_offset`, which were deleted unread.
       type: object
-      required: [topic, partition, committed, start_offset, end_offset, lag, lag_time, member_id]
+      required: [topic, partition, committed, start_offset, end_offset, lag, lost, lag_time, member_id]
       properties: {topic: {type: string}, partition: {type: integer}, committed: {type: [integer, 'null']},
         start_offset: {type: [integer, 'null']},
         lag_time: {oneOf: [{$ref: '#/components/schemas/LagTime'}, {type: 'null'}]},
-        end_offset: {type: [integer, 'null']}, lag: {type: [integer, 'null']}, member_id: {type: [string, 'null']}}
+        end_offset: {type: [integer, 'null']}, lag: {type: [integer, 'null']}, lost: {type: integer}, member_id: {type: [string, 'null']}}
     GroupOffsetPage:
       allOf: [{$ref: '#/components/schemas/Page'}]
       required: [items]
@@ -2431,8 +2484,8 @@ components:
     ResetGroup:
       description: >-
         Without `topic`, every partition of the topics that the group has committed in. With it, the group need not
-        exist. `previewed` takes the `offsets` of a dry run: exactly those are committed, unless the group has committed
-        in the meantime. The body may have 64 MiB.
+        exist. `previewed` takes the `offsets` of a dry run: exactly those are committed, as far as the partitions
+        still have them, unless the group has committed in the meantime. The body may have 64 MiB.
       type: object
       additionalProperties: false
       required: [id, to]
@@ -2537,6 +2590,20 @@ components:
       allOf: [{$ref: '#/components/schemas/Page'}]
       required: [items]
       properties: {items: {type: array, items: {$ref: '#/components/schemas/Delayed'}}}
+    DeleteMatching:
+      description: Give either `dry_run` or `plan`.
+      type: object
+      additionalProperties: false
+      required: [filter]
+      properties: {filter: {type: string}, dry_run: {type: boolean}, plan: {type: [string, 'null']}}
+    RetainedDeletion:
+      type: object
+      required: [messages, denied, examples, plan]
+      properties:
+        messages: {type: integer, description: 'The messages that this request has deleted, or that a dry run has counted.'}
+        denied: {type: integer, description: 'The matching messages that stay, because the caller may not publish to their topics.'}
+        examples: {type: array, items: {type: string}, description: The first five topics of a dry run.}
+        plan: {type: [string, 'null'], description: Identifies the counted messages that are yet to be deleted.}
     CancelDelayed:
       description: Exactly one of `id` and `filter`.
       type: object
@@ -2804,6 +2871,14 @@ components:
       additionalProperties: false
       required: [client_id]
       properties: {client_id: {type: string}, seconds: {type: [integer, 'null'], minimum: 1, maximum: 3600}}
+    TraceList:
+      description: '`remaining_ms` is 0 once a trace has ended. Its events stay for an hour, unless a new trace needs the place.'
+      type: object
+      required: [items, unreachable]
+      properties:
+        items: {type: array, items: {type: object, required: [id, client_id, ends_at_ms, remaining_ms],
+          properties: {id: {type: string}, client_id: {type: string}, ends_at_ms: {type: integer}, remaining_ms: {type: integer}}}}
+        unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}
     Trace:
       type: object
       required: [id, client_id, seconds, unreachable]
@@ -3022,6 +3097,13 @@ components:
       type: object
       additionalProperties: false
       properties: {user: {type: [string, 'null']}, client-id: {type: [string, 'null']}, ip: {type: [string, 'null']}}
+    SetQuotas:
+      description: A rate of bytes may be a string with a unit, such as `10MB`.
+      type: object
+      additionalProperties: false
+      required: [entity, quotas]
+      properties: {entity: {$ref: '#/components/schemas/Entity'},
+        quotas: {type: object, propertyNames: {$ref: '#/components/schemas/QuotaKey'}, additionalProperties: {type: [number, string]}}}
     EntityQuotas:
       type: object
       additionalProperties: false
@@ -3122,6 +3204,27 @@ components:
       type: object
       required: [topic, messages, reason]
       properties: {topic: {type: string}, messages: {type: integer}, reason: {type: string}}
+    SiteList:
+      description: '`notes` has the reasons for which the list may be incomplete.'
+      type: object
+      required: [sites, notes]
+      properties: {sites: {type: array, items: {$ref: '#/components/schemas/Site'}}, notes: {type: array, items: {type: string}}}
+    Site:
+      description: >-
+        This cluster supplies `client_id`, `user`, `state` and the time of the last report. All other values are the
+        site's own, as of that report. `last_error` is null, and `set_aside_topics` and `faults` are empty, unless the
+        caller is a super user.
+      type: object
+      required: [client_id, user, state, reported_at_ms, report_age_seconds, link, link_state, version, health, lag_records,
+        lag_seconds, set_aside, skipped, last_error, set_aside_topics, faults]
+      properties: {client_id: {type: string}, user: {type: [string, 'null']},
+        state: {type: string, enum: [silent, stuck, behind, degraded, dormant, ok]}, reported_at_ms: {type: integer},
+        report_age_seconds: {type: integer}, link: {type: string}, link_state: {type: string, enum: [connected, blocked, stalled]},
+        version: {type: string}, health: {type: string, enum: [healthy, degraded, impaired]},
+        lag_records: {type: [integer, 'null']}, lag_seconds: {type: [integer, 'null']}, set_aside: {type: integer},
+        skipped: {type: object, additionalProperties: {type: integer}}, last_error: {type: [string, 'null']},
+        set_aside_topics: {type: array, items: {$ref: '#/components/schemas/SetAsideTopic'}},
+        faults: {type: array, items: {type: string}}}
     NewLink:
       type: object
       additionalProperties: false

@@ -86,6 +86,11 @@ pub(super) async fn show(call: Call) -> Reply {
     ))
 }
 
+pub(super) async fn sites(call: Call) -> Reply {
+    let mqtt = call.mqtt()?;
+    Ok(as_json(&mqtt.admin().sites(&call.caller).await))
+}
+
 pub(super) async fn add(mut call: Call) -> Reply {
     let links = links(&call)?;
     let body: AddLink = call.json(BODY_BYTES_MAX).await?;

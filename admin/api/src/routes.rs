@@ -17,6 +17,7 @@ use super::{
     quotas, records,
     reply::{Reply, as_json},
     revocations, schemas, setup, status, tier, tokens, topics, user_import, user_test, users,
+    warnings,
 };
 
 /// The prefix of the API's paths.
@@ -37,12 +38,18 @@ const INDEX: Route = read("/", |_| now(index()));
 const VERSIONED: &[Route] = &[
     open("/openapi.yaml", |call| file(&call, &console::OPENAPI)),
     open("/info", |call| now(tokens::info(&call))),
-    session("/login", |call| Box::pin(tokens::log_in(call))),
-    session("/logout", |call| Box::pin(tokens::log_out(call))),
+    Route::new("/login", Access::Login, |call| {
+        Box::pin(tokens::log_in(call))
+    }),
+    Route::new("/logout", Access::Logout, |call| {
+        Box::pin(tokens::log_out(call))
+    }),
+    change("/warnings", |call| Box::pin(warnings::list(call))),
     read("/traffic", |call| Box::pin(status::traffic(call))),
     read("/cluster/health", |call| Box::pin(health::health(call))),
     read("/cluster/usage", |call| Box::pin(status::usage(call))),
     read("/cluster/history", |call| Box::pin(status::history(call))),
+    read("/mqtt/traces", |call| Box::pin(inspect::traces(call))),
     read("/denials", |call| Box::pin(acls::denials(call))),
     read("/certificates", |call| Box::pin(certificates::list(call))),
     read("/certificates/check", |call| {
@@ -53,6 +60,9 @@ const VERSIONED: &[Route] = &[
     }),
     change("/debug/file", |call| Box::pin(debug::file(call))),
     lookup("/acls/page", |call| Box::pin(acls::page(call))),
+    change("/mqtt/retained/delete-matching", |call| {
+        Box::pin(act::delete_retained_matching(call))
+    }),
     change("/users/retire", |call| Box::pin(users::retire(call))),
     change("/users/import/plan", |call| {
         Box::pin(user_import::plan(call))
@@ -128,6 +138,7 @@ const VERSIONED: &[Route] = &[
     }),
     read("/links", |call| Box::pin(links::list(call))),
     read("/links/show", |call| Box::pin(links::show(call))),
+    read("/links/sites", |call| Box::pin(links::sites(call))),
     change("/links/add", |call| Box::pin(links::add(call))),
     change("/links/alter", |call| Box::pin(links::alter(call))),
     change("/links/pause", |call| {
@@ -261,8 +272,9 @@ pub(super) enum Access {
     Read,
     /// A read that also takes POST, for parameters that are too long for a URL.
     Lookup,
-    /// Changes only the caller's own login.
-    Session,
+    Login,
+    /// Like a login, but a session needs no right to end itself.
+    Logout,
     Change,
     /// A read that the right to the metrics allows too.
     Scrape,
@@ -280,10 +292,6 @@ const fn read(path: &'static str, handler: RouteHandler) -> Route {
 
 const fn lookup(path: &'static str, handler: RouteHandler) -> Route {
     Route::new(path, Access::Lookup, handler)
-}
-
-const fn session(path: &'static str, handler: RouteHandler) -> Route {
-    Route::new(path, Access::Session, handler)
 }
 
 const fn change(path: &'static str, handler: RouteHandler) -> Route {
@@ -342,7 +350,7 @@ impl Access {
     pub(super) fn method(self) -> &'static str {
         match self {
             Self::Open | Self::Read | Self::Lookup | Self::Scrape => "GET",
-            Self::Session | Self::Change | Self::Publish => "POST",
+            Self::Login | Self::Logout | Self::Change | Self::Publish => "POST",
         }
     }
 
@@ -351,7 +359,9 @@ impl Access {
     pub(super) fn needs(self) -> Option<Operation> {
         match self {
             Self::Open => None,
-            Self::Read | Self::Lookup | Self::Session | Self::Scrape => Some(Operation::Describe),
+            Self::Read | Self::Lookup | Self::Login | Self::Logout | Self::Scrape => {
+                Some(Operation::Describe)
+            }
             Self::Publish => Some(Operation::Write),
             Self::Change => Some(Operation::Alter),
         }

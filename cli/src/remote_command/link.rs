@@ -3,7 +3,10 @@
 use std::{ffi::OsString, process::ExitCode, time::Duration};
 
 use clap::{Args, Subcommand};
-use mainstem_admin_api::links::{AddLink, AlterLink, LinkName, RetryLink, SkipLink};
+use mainstem_admin_api::{
+    links::{AddLink, AlterLink, LinkName, RetryLink, SkipLink},
+    warnings::PlannedChange,
+};
 use mainstem_broker::operator_api::Origin;
 use mainstem_links::{LinkSpec, api::LinkInfo};
 use mainstem_process::escape;
@@ -14,9 +17,10 @@ use super::{
     Action, CommandError,
     client::Client,
     confirm::{self, Confirmation},
+    link_sites,
     listing::{number, optional},
     options::ConnectionOptions,
-    origin, output,
+    origin, output, warnings,
 };
 use crate::units;
 
@@ -80,6 +84,8 @@ pub(crate) enum LinkAction {
     Show(Named),
     /// List the links, one per line.
     List,
+    /// List the sites whose links report to this cluster, the worst first.
+    Sites,
 }
 
 #[derive(Debug, Args)]
@@ -414,12 +420,16 @@ impl LinkArguments {
         Ok(options)
     }
 
+    fn spec(&self) -> Result<LinkSpec, CommandError> {
+        Ok(serde_json::from_value(Value::Object(self.given()?))?)
+    }
+
     pub(super) fn to_add(
         &self,
         from: Option<String>,
         paused: bool,
     ) -> Result<AddLink, CommandError> {
-        let mut options: LinkSpec = serde_json::from_value(Value::Object(self.given()?))?;
+        let mut options = self.spec()?;
         options.from = from;
         mainstem_links::validate(&self.name, &options).map_err(CommandError::Usage)?;
         Ok(AddLink {
@@ -475,18 +485,23 @@ impl Action for LinkAction {
                     .collect()
             })
         };
+        let warn = |link: &LinkArguments| {
+            let planned = PlannedChange::SetLink(Box::new(link.spec()?));
+            warnings::show(&Client::new(options)?, &planned)
+        };
         let named = |link: &Named| serde_json::to_value(link.body());
 
         match self {
             Self::Add { link, from, paused } => {
                 let body = link.to_add(from.clone(), *paused)?;
+                warn(link)?;
                 change("add", serde_json::to_value(body)?, "added ")
             }
-            Self::Alter { link, reset } => change(
-                "alter",
-                serde_json::to_value(link.to_alter(reset)?)?,
-                "altered ",
-            ),
+            Self::Alter { link, reset } => {
+                let body = link.to_alter(reset)?;
+                warn(link)?;
+                change("alter", serde_json::to_value(body)?, "altered ")
+            }
             Self::Pause(link) => change("pause", named(link)?, "paused "),
             Self::Resume(link) => change("resume", named(link)?, "resumed "),
             Self::Skip {
@@ -533,6 +548,7 @@ impl Action for LinkAction {
                 })
             }
             Self::Show(link) => output::show(options, &link.look_up(options)?, details),
+            Self::Sites => link_sites::list(options),
             Self::List => {
                 let links: Vec<LinkInfo> = Client::new(options)?.get("/api/v1/links")?;
                 output::note_if_empty(options, &links, "no links; try `mainstem link add --help`");

@@ -24,6 +24,7 @@ mod input;
 mod job;
 mod lag_time;
 pub(crate) mod link;
+mod link_sites;
 mod listing;
 pub(crate) mod mqtt;
 mod offset_gap;
@@ -46,6 +47,7 @@ pub(crate) mod user;
 mod user_retire;
 mod user_sheet;
 mod user_test;
+mod warnings;
 
 use std::{
     io,

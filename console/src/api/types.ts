@@ -31,6 +31,7 @@ export type Summary = Item<"/records/summary">;
 export type Group = Item<"/groups">;
 export type Session = Item<"/mqtt/sessions">;
 export type Link = Read<"/links">[number];
+export type Site = Read<"/links/sites">["sites"][number];
 export type Retained = Item<"/mqtt/retained">;
 export type Message = Read<"/mqtt/retained/show">;
 export type Binary = Message["payload"];

@@ -210,6 +210,7 @@ def walk_links(api):
     assert api.post("/links/add", name="up", options=options, paused=True, check=False)["notes"]
     api.post("/links/alter", name="up", options={"qos": 2}, check=False)
     assert api.get("/links")[0]["options"] == api.get("/links/show", name="up")["options"] == options | {"qos": 2}
+    assert api.get("/links/sites") == {"sites": [], "notes": []}
     assert api.post_status("/links/skip", name="up") == 409
     assert api.post_status("/links/skip", name="up", topic="up/a", all=True) == 409
     assert api.post_status("/links/retry", name="up", topic="up/a") == 409

@@ -9,6 +9,7 @@ import { type Column, Listing } from "../../ui/table";
 import { Code, Text } from "../../ui/text";
 import { PauseOrResume } from "./actions";
 import { AddLink } from "./add";
+import { Sites } from "./sites";
 import { behindBy, skipped, StateCell } from "./state";
 
 function Name({ of: { name, options } }: { of: Link }) {
@@ -39,6 +40,8 @@ const COLUMNS: Column<Link>[] = [
 
 export function Links() {
   const links = useSlices(useRead("/links", undefined));
+  const sites = useRead("/links/sites", undefined);
+  const hasOnlySites = links.data?.items.length === 0 && !!sites.data?.sites.length;
   const none = (
     <Empty title="No links" command={mainstem("link add centre --url mqtt://centre.example.com --out 'telemetry/#'")}>
       A link stores messages while the other broker is unreachable, and forwards them when it is back:
@@ -49,9 +52,12 @@ export function Links() {
       <Heading title="Links" about="Copy messages to and from other MQTT brokers and Kafka clusters.">
         <AddLink />
       </Heading>
-      <Card>
-        <Listing label="Links" of={links} id={(link) => link.name} empty={none} columns={COLUMNS} />
-      </Card>
+      {!hasOnlySites && (
+        <Card>
+          <Listing label="Links" of={links} id={(link) => link.name} empty={none} columns={COLUMNS} />
+        </Card>
+      )}
+      <Sites of={sites} />
     </>
   );
 }

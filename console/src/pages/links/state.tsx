@@ -21,11 +21,12 @@ const EXPLANATIONS = {
 } as const;
 
 export const isStuck = ({ state }: Link) => state !== "connected" && state !== "paused";
-export const behindBy = ({ lag_seconds: seconds }: Link) => (seconds === null ? NONE : duration(seconds));
+export const behindBy = ({ lag_seconds: seconds }: Pick<Link, "lag_seconds">) =>
+  seconds === null ? NONE : duration(seconds);
+export const sumOf = (counts: Link["skipped"]) => Object.values(counts).reduce((sum, records) => sum + records, 0);
 
 /** A link whose node has not answered has no figures. */
-export const skipped = (link: Link) =>
-  link.sent === null ? null : Object.values(link.skipped).reduce((sum, records) => sum + records, 0);
+export const skipped = (link: Link) => (link.sent === null ? null : sumOf(link.skipped));
 
 export const StateBadge = ({ of: { state } }: { of: Link }) => <Badge tone={TONES[state]}>{state}</Badge>;
 
