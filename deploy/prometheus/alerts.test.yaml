@@ -966,6 +966,48 @@ tests:
               description: See "Links" in Mainstem's docs/reference/alerts.md.
               runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links
 
+  - name: Silent, stuck and behind sites fire, and degraded and dormant ones do not
+    interval: 1m
+    input_series:
+      - series: mainstem_link_sites{job="mainstem", instance="a", state="ok"}
+        values: 990x20
+      - series: mainstem_link_sites{job="mainstem", instance="a", state="degraded"}
+        values: 4x20
+      - series: mainstem_link_sites{job="mainstem", instance="a", state="silent"}
+        values: 0x4 2x4 0x10
+      - series: mainstem_link_sites{job="mainstem", instance="b", state="silent"}
+        values: 0x4 1x4 0x10
+      - series: mainstem_link_sites{job="mainstem", instance="a", state="dormant"}
+        values: 0x9 3x10
+      - series: mainstem_link_sites{job="mainstem", instance="a", state="stuck"}
+        values: 0x14 1x5
+      - series: mainstem_link_sites{job="mainstem", instance="b", state="behind"}
+        values: 0x14 5x5
+    alert_rule_test:
+      - {eval_time: 4m, alertname: MainstemLinkSites, exp_alerts: []}
+      - eval_time: 5m
+        alertname: MainstemLinkSites
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, state: silent}
+            exp_annotations:
+              summary: "Sites of mainstem that are silent: 3."
+              description: See "Sites" in Mainstem's docs/reference/alerts.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#sites
+      - {eval_time: 10m, alertname: MainstemLinkSites, exp_alerts: []}
+      - eval_time: 15m
+        alertname: MainstemLinkSites
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, state: stuck}
+            exp_annotations:
+              summary: "Sites of mainstem that are stuck: 1."
+              description: See "Sites" in Mainstem's docs/reference/alerts.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#sites
+          - exp_labels: {severity: warning, job: mainstem, state: behind}
+            exp_annotations:
+              summary: "Sites of mainstem that are behind: 5."
+              description: See "Sites" in Mainstem's docs/reference/alerts.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#sites
+
   - name: A position violation fires for an hour, even if it precedes the first scrape
     interval: 1m
     input_series:

@@ -550,3 +550,14 @@ groups:
           summary: "Link {{ $labels.link }} of {{ $labels.job }} has skipped records: {{ $labels.reason }}."
           description: See "Links" in Mainstem's docs/reference/alerts.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links
+
+      # A site is silent only after 45 s and behind after 5 minutes, so the rule does not wait again.
+      # One that has been silent for over 7 days has the state `dormant`.
+      - alert: MainstemLinkSites
+        expr: sum by (job, namespace, state) (mainstem_link_sites{state=~"silent|stuck|behind"}) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Sites of {{ $labels.job }} that are {{ $labels.state }}: {{ $value }}."
+          description: See "Sites" in Mainstem's docs/reference/alerts.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#sites
