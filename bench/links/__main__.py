@@ -3,7 +3,7 @@
 import sys
 
 from ..harness.run import Suite, main
-from . import cost, drain, line
+from . import cost, drain, line, sites
 from .sections import AIMS, SECTIONS
 
 SUITE = Suite(
@@ -15,6 +15,7 @@ SUITE = Suite(
         "drain-mqtt": lambda context, _: drain.run(context, "mqtt"),
         "drain-kafka": lambda context, _: drain.run(context, "kafka"),
         "cost": lambda context, _: cost.run(context),
+        "sites": lambda context, _: sites.run(context),
     },
     free_bytes_min=lambda names: 4 << 30,
     minutes=20,

@@ -9,6 +9,9 @@ BACKLOGS = {"100,000 messages": 100_000, "1,000,000 messages": 1_000_000}
 LINK, LINK_NO_FSYNC, BRIDGE, OF_BRIDGE = "link", "link, no fsync", "Mosquitto and a bridge", "link ÷ bridge"
 COSTS = {"CPU-µs per message, with Kafka's": "cpu_us", "p50 latency, ms": "p50_ms", "p99 latency, ms": "p99_ms"}
 
+SITES, CENTRE = 1000, "a centre of one node"
+SITES_CPU, SITES_LIST = "CPU with idle sites, % of a core", "`link sites`, s"
+
 MOSQUITTO_BRIDGE = "Mosquitto's bridge"
 DEVICES, JOBS = "a topic for each device", "a topic for each job"
 BACKLOG, LATENESS = "Backlog, s", "Steady load, p95 latency, ms"
@@ -59,6 +62,13 @@ SECTIONS = (
         tuple(COSTS),
         "2,000 devices publish 10,000 messages a second at QoS 1, and a consumer reads them from Apache Kafka.",
     ),
+    Section(
+        "sites",
+        "A centre with 1,000 sites",
+        (CENTRE,),
+        (SITES_CPU, SITES_LIST),
+        "Each simulated site subscribes to its commands, and sends a report and a ping every 15 s.",
+    ),
 )
 
 AIMS = {
@@ -66,4 +76,6 @@ AIMS = {
     **dict.fromkeys(line_rows(*LEAN_BYTES), (OF_BRIDGE, "most", 1.5, "")),
     **dict.fromkeys(BACKLOGS, (OF_ALLOWED, "least", 0.8, "")),
     next(iter(COSTS)): (OF_BRIDGE, "most", 1.0, ""),
+    SITES_CPU: (CENTRE, "most", 5.0, ""),
+    SITES_LIST: (CENTRE, "most", 1.0, ""),
 }
