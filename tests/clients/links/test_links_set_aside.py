@@ -103,7 +103,8 @@ def test_a_retry_sends_nothing_past_a_message_that_fails_again(broker, cli, code
 
 def test_messages_in_flight_behind_a_rejected_one_are_counted_and_sent_again(broker, cli):
     with ScriptedRemote(lambda message: NOT_AUTHORIZED if message.payload == "0" else ACCEPT) as remote:
-        cli.run("link", "add", "flight", "--url", remote.url, "--out", "flight", "--no-check", "--paused", *SET_ASIDE)
+        options = ("--out", "flight", "--max-inflight", 100, "--no-check", "--paused")
+        cli.run("link", "add", "flight", "--url", remote.url, *options, *SET_ASIDE)
         publish_all(broker, "flight", numbers(3))
         cli.run("link", "resume", "flight")
         wait_set_aside(broker, "flight", {"flight": 3})

@@ -73,6 +73,7 @@ impl<'a> Encoder<'a> {
         &mut self,
         message: &Message,
         packet_id: Option<PacketId>,
+        is_dup: bool,
         time: &Timeline,
         out: &mut BytesMut,
     ) -> Result<Option<Definition>, Unsendable> {
@@ -93,7 +94,7 @@ impl<'a> Encoder<'a> {
 
         let keeps_expiry = self.dropped & PropertyId::MessageExpiryInterval.bit() == 0;
         let plain = PublishOut {
-            dup: false,
+            dup: is_dup,
             qos: terms.qos,
             retain: message.retain && terms.keeps_retain,
             topic: &name,
@@ -175,7 +176,7 @@ impl<'a> Encoder<'a> {
 
         let mut properties = block.finish();
         if self.terms.is_mainstem {
-            let stamp = link::stamp_of(message, self.link.remote.env.now(), time);
+            let stamp = link::stamp_of(message, self.link.remote.env.uptime(), time);
             properties = link::stamped(&properties, &stamp);
         }
         Ok(properties.raw().clone())

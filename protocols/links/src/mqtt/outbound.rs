@@ -14,7 +14,7 @@ use super::{
     login::{Terms, explain, lost, malformed},
     throttle::Sample,
     two_way::Contests,
-    window::Window,
+    window::{Pipelining, Window},
 };
 use crate::{
     condition::{TRANSIT_BYTES_MIN, Transit},
@@ -68,6 +68,8 @@ pub(super) struct Outbound<'a> {
     unwritten_since: Duration,
     /// The attempts up to this number are not counted as overtaking again.
     counted_attempts: u64,
+    /// Whether the remote has rejected a message on this connection.
+    has_rejection: bool,
     /// The failure at a message that cannot be encoded for the remote. Nothing more is published,
     /// and the failure ends the connection once the earlier messages are answered.
     blocked: Option<Failure>,
@@ -114,19 +116,28 @@ impl<'a> Outbound<'a> {
             }
         }
 
+        // Nothing is rejected at QoS 0, and a Mainstem remote keeps the order after a rejection.
+        let is_safe = terms.qos == QoS::AtMostOnce || terms.is_mainstem;
+        let pipelining = if is_safe || link.remote.spec.max_inflight.is_some() {
+            Pipelining::Any
+        } else {
+            Pipelining::DistinctTopics
+        };
+
         Self {
             link,
             terms,
             closes: &mut limits.closes,
             contests,
             encoder: Encoder::new(link, terms),
-            window: Window::new(&mut limits.lanes),
+            window: Window::new(&mut limits.lanes, pipelining),
             flights: Flights::new(is_exact),
             releasing,
             awaits_state: false,
             unwritten: Vec::new(),
             unwritten_since: Duration::ZERO,
             counted_attempts: 0,
+            has_rejection: false,
             blocked: None,
         }
     }
@@ -208,8 +219,10 @@ impl<'a> Outbound<'a> {
                 QoS::AtMostOnce => None,
                 _ => PacketId::new(id),
             };
+            // DUP ends the hold that a Mainstem remote puts on a topic at a rejection.
+            let is_dup = self.terms.is_mainstem && self.has_rejection && attempt.is_leading;
             let before = out.len();
-            let alias = match self.encoder.encode(message, packet_id, &time, out) {
+            let alias = match self.encoder.encode(message, packet_id, is_dup, &time, out) {
                 Ok(alias) => alias,
                 Err(Unsendable::TooLarge) => {
                     let limit = self.terms.peer.packet_bytes_max;
@@ -385,6 +398,7 @@ impl<'a> Outbound<'a> {
         };
 
         let is_accepted = !ack.reason.is_error();
+        self.has_rejection |= !is_accepted;
         if is_accepted && let Some(definition) = flight.alias {
             self.encoder.aliases.confirm(definition);
         }
@@ -424,8 +438,10 @@ impl<'a> Outbound<'a> {
         for Flight { attempt, .. } in self.flights.iter() {
             let record = self.window.record_of(*attempt);
             let is_behind = record.is_some_and(|record| {
+                let is_held = self.terms.is_mainstem && record.order_key() == rejected.order_key();
                 record.sequence > rejected.sequence
                     && record.source.partition == rejected.source.partition
+                    && !is_held
             });
             if is_behind && attempt.number > counted {
                 count += 1;

@@ -136,7 +136,14 @@ impl<'s> Shell<'s> {
             topic_alias_maximum: mqtt.topic_alias_maximum,
             window: start.window,
             session_expiry_secs: start.session_expiry_s,
-            payload_format_checked: true,
+            // The broker checks it too. A link needs that rejection, which comes in the order of its
+            // publishes.
+            payload_format_checked: start.link.is_none(),
+        };
+        let inbound = if start.link.is_some() {
+            Inbound::of_link(start.receive_maximum)
+        } else {
+            Inbound::default()
         };
 
         let mut effects = Vec::new();
@@ -154,7 +161,7 @@ impl<'s> Shell<'s> {
             peer: start.peer,
             address: start.address,
             is_bridge: start.is_bridge,
-            link: start.is_link.then(Box::default),
+            link: start.link,
             has_unanswered_tickets: start.has_tls13_tickets,
             machine,
             effects,
@@ -162,7 +169,7 @@ impl<'s> Shell<'s> {
             budget: Box::new(InputBudget::new(&memory.share(MemoryKind::Input))),
             delivery: memory.share(MemoryKind::Delivery).lease(),
             takeover: Takeover::None,
-            inbound: Inbound::default(),
+            inbound,
             unacked: Unacked::default(),
             outbound: Outbound::default(),
             aliases: Aliases::up_to(start.topic_alias_maximum.min(mqtt.outgoing_aliases_max)),

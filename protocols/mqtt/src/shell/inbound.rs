@@ -12,6 +12,7 @@
 //! was enqueued, for example on a full disk.
 
 mod burst;
+mod held;
 mod retry;
 
 use std::{
@@ -27,9 +28,10 @@ use super::{convert, mount, spare::SpareSlots};
 use crate::{
     codec::{PacketId, Subscribe, Unsubscribe},
     link,
-    machine::InboundPublish,
+    machine::{InboundPublish, Receipt},
 };
 use burst::Burst;
+use held::HeldTopics;
 use retry::{Retry, RetryState};
 pub(crate) use retry::{Status, Ticket};
 
@@ -94,11 +96,21 @@ pub(crate) struct Inbound<'s> {
     /// The retry of the oldest ticket.
     retry: Option<Retry<'s>>,
     releases: Vec<Release<'s>>,
+    /// `None` unless the client is a link.
+    held: Option<Box<HeldTopics>>,
 }
 
 // === impl Inbound ===
 
 impl<'s> Inbound<'s> {
+    /// Returns the state for a link, whose publishes must not overtake a rejected one.
+    pub(crate) fn of_link(receive_maximum: u16) -> Self {
+        Self {
+            held: Some(Box::new(HeldTopics::new(receive_maximum))),
+            ..Self::default()
+        }
+    }
+
     /// Whether the next packet may be decoded.
     pub(crate) fn is_open(&self) -> bool {
         self.step.is_none()
@@ -170,6 +182,32 @@ impl<'s> Inbound<'s> {
     /// Whether a burst waits, and no earlier publish has to be retried first.
     pub(crate) fn can_start_burst(&self) -> bool {
         !self.burst.is_empty() && self.retry_state == RetryState::Flowing
+    }
+
+    /// Notes that the broker has rejected a publish.
+    pub(crate) fn note_rejection(&mut self, publish: &InboundPublish) {
+        if let Some(held) = &mut self.held
+            && publish.receipt.is_some()
+        {
+            held.hold(publish.topic.as_str());
+        }
+    }
+
+    /// Removes the burst's first publish if it would overtake a rejected one, and returns its
+    /// receipt. Call this once before each [`Inbound::start_burst`].
+    pub(crate) fn pop_held(&mut self) -> Option<Receipt> {
+        let held = self.held.as_mut()?;
+        self.burst.goes_singly = !held.is_empty();
+        if held.is_empty() {
+            return None;
+        }
+
+        let first = self.burst.first()?;
+        if first.receipt.is_none() || held.admits(first.topic.as_str(), first.dup) {
+            return None;
+        }
+        let (publish, _) = self.pop_publish()?;
+        publish.receipt
     }
 
     /// Starts to enqueue the burst, which [`Inbound::can_start_burst`] must allow. Returns the

@@ -1,12 +1,11 @@
 //! The unconfirmed messages of one connection, by topic. This module does no I/O.
 //!
-//! The window stays full, so later messages of a topic are in flight when the remote rejects or
-//! discards a message. The failed message and all later ones of the topic are then resent, and are
-//! confirmed in order (I-LINK-6). A message that fails repeatedly is resent alone after a pause,
-//! while other topics continue. The first of a topic's set-aside messages also goes alone, and so does
-//! a message that may be too large for the remote.
-
-mod sizes;
+//! MQTT cannot recall a message, so one that is in flight behind a rejected message of its topic may
+//! arrive first. [`Pipelining`] says whether such messages are sent. In either case, the failed
+//! message and all later ones of the topic are resent, and are confirmed in order (I-LINK-6).
+//!
+//! A message that fails repeatedly is resent alone after a pause, while other topics continue. The
+//! first of a topic's set-aside messages also goes alone.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -14,7 +13,6 @@ use std::{
     time::Duration,
 };
 
-use self::sizes::AcceptedSizes;
 use super::{
     lanes::{Kind, Lane, Lanes},
     throttle::Sample,
@@ -29,6 +27,15 @@ const SINGLED_OUT_MAX: u32 = 6;
 /// A message also counts as rejected once it has failed this often while any other passed. A limit
 /// on the whole link can cause several such failures by chance.
 const OVERTAKEN_MAX: u32 = 24;
+
+/// Which messages may be in flight together.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pipelining {
+    Any,
+    /// A message waits for the answer to the previous one of its topic. The later messages of its
+    /// lane wait with it, which keeps the order between topics.
+    DistinctTopics,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -80,6 +87,8 @@ pub(super) struct Attempt {
     pub(super) sequence: u64,
     pub(super) number: u64,
     pub(super) lane: Lane,
+    /// Whether no earlier message of the topic can still be rejected.
+    pub(super) is_leading: bool,
 }
 
 pub(super) struct Window<'a> {
@@ -92,7 +101,7 @@ pub(super) struct Window<'a> {
     resting: BTreeSet<(Duration, u64)>,
     attempts: u64,
     answers: Answers,
-    sizes: AcceptedSizes,
+    pipelining: Pipelining,
 }
 
 impl Entry {
@@ -106,7 +115,7 @@ impl Entry {
 }
 
 impl<'a> Window<'a> {
-    pub(super) fn new(lanes: &'a mut Lanes) -> Self {
+    pub(super) fn new(lanes: &'a mut Lanes, pipelining: Pipelining) -> Self {
         Self {
             lanes,
             entries: BTreeMap::new(),
@@ -115,7 +124,7 @@ impl<'a> Window<'a> {
             resting: BTreeSet::new(),
             attempts: 0,
             answers: Answers::default(),
-            sizes: AcceptedSizes::default(),
+            pipelining,
         }
     }
 
@@ -165,11 +174,21 @@ impl<'a> Window<'a> {
         self.due.get(&Lane::Link).is_some_and(|due| !due.is_empty())
     }
 
-    /// Returns the sequence of each lane's oldest due message.
+    /// Returns the sequence of each lane's oldest due message, unless that waits for an answer.
     fn heads(&self) -> impl Iterator<Item = (u64, Lane)> {
         self.due
             .iter()
             .filter_map(|(lane, due)| Some((*due.first()?, *lane)))
+            .filter(|(sequence, _)| !self.awaits_answer(*sequence))
+    }
+
+    fn awaits_answer(&self, sequence: u64) -> bool {
+        if self.pipelining == Pipelining::Any {
+            return false;
+        }
+
+        let topic = self.entries[&sequence].record.order_key();
+        self.topics[&*topic].sent > 0
     }
 
     /// Returns the time at which the rates allow the next message, if one is due.
@@ -192,10 +211,8 @@ impl<'a> Window<'a> {
         let record = entry.record.clone();
 
         let order = self.topics.get_mut(&*record.order_key())?;
+        let is_leading = order.sent == 0 || entry.failures > 0;
         order.sent += 1;
-        if self.sizes.is_untried(&record) {
-            order.blocker = Some(sequence);
-        }
         self.schedule(&record.order_key());
 
         Some((
@@ -203,6 +220,7 @@ impl<'a> Window<'a> {
                 sequence,
                 number,
                 lane,
+                is_leading,
             },
             record,
         ))
@@ -221,7 +239,6 @@ impl<'a> Window<'a> {
             && let Stage::Sent(lane, _) = entry.stage
         {
             entry.stage = Stage::Accepted;
-            self.sizes.note(record);
             self.lanes.accept(lane, now);
             self.answers.accepted += 1;
             if lane == Lane::Link {
@@ -308,7 +325,10 @@ impl<'a> Window<'a> {
             failed.singled_out >= SINGLED_OUT_MAX || failed.overtaken >= OVERTAKEN_MAX;
 
         order.is_resting = failed.failures > 1;
-        let goes_alone = order.is_resting || order.blocker == Some(record.sequence);
+        // The next message of a topic that fails must not hold up its lane.
+        let goes_alone = order.is_resting
+            || order.blocker == Some(record.sequence)
+            || self.pipelining == Pipelining::DistinctTopics;
         order.blocker = goes_alone.then_some(record.sequence);
         if order.is_resting {
             let rest = REST_MIN.saturating_mul(2u32.saturating_pow(failed.failures - 2));

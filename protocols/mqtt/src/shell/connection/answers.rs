@@ -5,7 +5,7 @@ use mainstem_broker::{PublishError, PublishTicket, Rejection};
 use super::{Shell, convert};
 use crate::{
     codec::{ReasonCode, Subscribe, packet::PacketType},
-    machine::InboundPublish,
+    machine::{InboundPublish, Receipt},
     shell::{
         end::{End, protocol_label},
         inbound::{Status, Stepped, Ticket},
@@ -60,6 +60,13 @@ impl Shell<'_> {
             self.unacked.check(self.context, self.session.client_id());
             self.unacked.push(ticket);
         }
+    }
+
+    /// Answers a link's publish that is in flight behind a rejected one. The link sends it again.
+    pub(super) fn turn_away(&mut self, receipt: Receipt) {
+        let outcome = Err(ReasonCode::QUOTA_EXCEEDED);
+        self.machine.published(receipt, outcome, &mut self.effects);
+        self.carry_out();
     }
 
     /// Handles the broker's failure to enqueue the first publish of the burst.
@@ -141,7 +148,9 @@ impl Shell<'_> {
         }
     }
 
-    pub(super) fn rejected(&self, rejection: Rejection, publish: &InboundPublish) {
+    pub(super) fn rejected(&mut self, rejection: Rejection, publish: &InboundPublish) {
+        self.inbound.note_rejection(publish);
+
         let reason = rejection.label();
         let topic = publish.topic.as_str();
         self.session

@@ -83,7 +83,10 @@ impl Shell<'_> {
 
             let env = &self.context.env;
             if self.end.is_none() && self.inbound.can_start_burst() {
-                if let Some(ticket) = self.inbound.start_burst(self.session, env) {
+                if let Some(receipt) = self.inbound.pop_held() {
+                    progress = true;
+                    self.turn_away(receipt);
+                } else if let Some(ticket) = self.inbound.start_burst(self.session, env) {
                     progress = true;
                     self.enqueued(ticket);
                 }

@@ -34,6 +34,8 @@ thread_local! {
 pub(crate) struct Burst {
     publishes: VecDeque<InboundPublish>,
     decoded_at: Duration,
+    /// True while the broker gets only the first publish at a time.
+    pub(super) goes_singly: bool,
 }
 
 /// The publishes after the first, each converted only when the broker takes it.
@@ -52,6 +54,19 @@ impl Burst {
 
     pub(super) fn len(&self) -> usize {
         self.publishes.len()
+    }
+
+    pub(super) fn first(&self) -> Option<&InboundPublish> {
+        self.publishes.front()
+    }
+
+    /// Returns the publishes that the broker may take in one append.
+    fn offered(&self) -> vec_deque::Iter<'_, InboundPublish> {
+        if self.goes_singly {
+            self.publishes.range(..self.len().min(1))
+        } else {
+            self.publishes.iter()
+        }
     }
 
     /// Whether the packet that begins with `first_byte` is a PUBLISH that may join this burst.
@@ -85,7 +100,7 @@ impl Burst {
         &self,
         session: &Session,
     ) -> Option<Result<PublishTicket, PublishError>> {
-        let mut rest = self.publishes.iter();
+        let mut rest = self.offered();
         let first = rest.next()?;
         let mut publish = to_broker_publish_in(first, SPARE_TOPIC.take());
         let result = session.try_publish_burst(&mut publish, RestOfBurst::new(rest));
@@ -106,7 +121,7 @@ impl Burst {
     ) -> (Self, Result<PublishTicket, PublishError>) {
         let mut attempts = 1;
         loop {
-            let mut rest = self.publishes.iter();
+            let mut rest = self.offered();
             let first = rest
                 .next()
                 .expect("only a burst with a publish is enqueued");

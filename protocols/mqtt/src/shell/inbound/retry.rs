@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker::{PublishError, PublishTicket, Session};
+use mainstem_broker::{PublishError, PublishTicket, Rejection, Session};
 use mainstem_env::{BoxFuture, Env, MemoryKind};
 
 use super::{ATTEMPT_PAUSE, ATTEMPTS_MAX, Inbound, to_broker_publish};
@@ -103,6 +103,15 @@ impl<'s> Inbound<'s> {
                     is_overtaken,
                     is_first,
                 } => {
+                    // The retry of a link's earlier message may have ended in a rejection.
+                    if self.retry.is_none()
+                        && oldest.status.outcome() == Outcome::Failed
+                        && let Some(held) = &self.held
+                        && held.has(oldest.publish.topic.as_str())
+                    {
+                        oldest.status = Status::Done(Err(Rejection::Quota.into()));
+                    }
+
                     if self.retry.is_none()
                         && let Status::Done(Err(PublishError::Transient(why))) = &oldest.status
                     {
