@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 use super::{
-    call::{BODY_BYTES_MAX, Call},
+    call::{Call, LIST_BODY_BYTES_MAX},
     query::{SearchQuery, paging, parsed},
     reply::{Reply, as_json},
 };
@@ -71,6 +71,6 @@ pub(super) async fn offsets(mut call: Call) -> Reply {
 
 pub(super) async fn reset(mut call: Call) -> Reply {
     let operator = call.operator()?;
-    let reset = call.json(BODY_BYTES_MAX).await?;
+    let reset = call.json(LIST_BODY_BYTES_MAX).await?;
     Ok(as_json(&operator.reset_group(&call.caller, reset).await?))
 }

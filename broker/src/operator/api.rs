@@ -14,10 +14,11 @@ use serde::{Deserialize, Serialize};
 
 pub use super::change::{api::*, config_loss};
 pub use super::groups::LaggingGroups;
+pub use super::numbers::{Figure, Numbers};
 pub use super::records::Condition;
 pub use super::schemas::api::*;
 pub use super::search::{
-    ConditionReport, Decoded, Encoding, FIELDS_MAX, Grouping, Numbers, Search, SearchPage, Summary,
+    ConditionReport, Decoded, Encoding, FIELDS_MAX, Grouping, Search, SearchPage, Summary,
 };
 pub use super::setup::{DeclareTopic, NodeDefaults, StoredLink, StoredSetup, StoredTopic};
 pub use crate::backup::{BackupState, Backups};
@@ -100,6 +101,17 @@ pub struct Config {
     /// True if changing the config requires a restart of the node.
     #[serde(default)]
     pub read_only: bool,
+    /// In the configs of all nodes, the nodes that have a value of their own instead.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overrides: Vec<ConfigOverride>,
+}
+
+/// A node's own value of a broker config.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ConfigOverride {
+    pub node: i32,
+    /// The value, with a unit if one fits.
+    pub display: String,
 }
 
 /// A request to create a topic. Absent fields get the broker's defaults.
@@ -302,6 +314,9 @@ pub struct Record {
     /// if the payload lacks the field. Absent if no fields were requested.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fields: Vec<Option<Excerpt>>,
+    /// True if the values in `fields` come from Protobuf without a schema.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fields_guessed: bool,
 }
 
 /// A record's key, value or header in an admin API response, possibly truncated.
@@ -360,6 +375,9 @@ pub struct Produced {
     pub topic: String,
     /// The partition and offset of each appended record, in the order of the request.
     pub records: Vec<Position>,
+    /// True if the topic did not exist before.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub created: bool,
 }
 
 /// The partition and offset of a record.
@@ -386,6 +404,9 @@ pub struct Group {
     /// The sum of the lag of the group's [`GroupOffset`]s. `None` without commits, or if a leader
     /// did not respond.
     pub lag: Option<i64>,
+    /// The sum of [`GroupOffset::lost`]. Unless it is 0, the lag time has no trend.
+    #[serde(default)]
+    pub lost: i64,
     /// The number of the group's partitions that have no committed offset, and are therefore
     /// missing from the group's `lag`. Absent if zero.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -422,7 +443,12 @@ pub struct GroupOffset {
     pub end_offset: Option<i64>,
     /// The group's lag in this partition: the number of offsets from the commit, or from the log
     /// start if that is later, to the end. Records that a share group has finished do not count.
+    /// The lag is 0 if none of the offsets holds a record.
     pub lag: Option<i64>,
+    /// The number of offsets from the commit to the log start, which were deleted unread. Not every
+    /// offset need have held a record.
+    #[serde(default)]
+    pub lost: i64,
     /// The age of the first record that counts as lag, without a trend. `None` without a commit.
     pub lag_time: Option<LagTime>,
     /// The member that the partition is assigned to. Always `None` in a share group.
@@ -438,13 +464,16 @@ pub struct GroupOffset {
 pub struct ResetGroup {
     /// The id of the group whose offsets are reset. With `topic`, the group need not exist.
     pub id: String,
-    /// The topic in which the group's offsets are reset. If absent, every partition with a commit
-    /// is reset.
+    /// The topic in which the group's offsets are reset. If absent, every topic with a commit is
+    /// reset.
     pub topic: Option<String>,
     /// The one partition of `topic` whose group offset is reset. If absent, all partitions are
     /// reset.
     pub partition: Option<i32>,
     pub to: Origin,
+    /// The offsets of a dry run, which are then committed instead of the present meaning of `to`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previewed: Option<Vec<MovedOffset>>,
     /// True to only preview the reset of the group's offsets, and change nothing.
     #[serde(default)]
     pub dry_run: bool,

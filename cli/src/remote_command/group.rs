@@ -30,7 +30,7 @@ pub(crate) enum GroupAction {
     /// On a terminal, a + marks a lag that omits partitions without a commit. A terminal and --json
     /// also get the age of the oldest unread record, its trend, and the time of the last commit.
     List {
-        /// Only groups whose id contains this text.
+        /// Only groups whose id contains this text, in any case.
         #[arg(long, value_name = "TEXT")]
         search: Option<String>,
         #[command(flatten)]
@@ -63,7 +63,7 @@ pub(crate) struct ResetArguments {
     /// zone), a date in UTC, or @MILLISECONDS since the Unix epoch.
     #[arg(long, value_name = "PLACE", value_parser = origin::parse)]
     to: Origin,
-    /// Every partition of this topic [default: the partitions that the group has committed in].
+    /// Every partition of this topic [default: of all topics that the group has committed in].
     #[arg(long, short)]
     topic: Option<String>,
     /// Only this partition of --topic.
@@ -106,15 +106,19 @@ fn line(group: &Group) -> String {
 fn row(group: &Group, protocol: Option<&str>) -> String {
     let is_partial = group.lag.is_some() && group.uncommitted_partitions.is_some();
     let mark = if is_partial { "+" } else { "" };
+    let trend = if group.lost > 0 {
+        "lost-records"
+    } else {
+        lag_time::trend(group.lag_time)
+    };
     format!(
-        "group={} state={} members={} lag={}{mark} lag_time={} trend={} last_commit={} type={} \
+        "group={} state={} members={} lag={}{mark} lag_time={} trend={trend} last_commit={} type={} \
          protocol_type={} coordinator={}",
         escape::value(&group.id),
         escape::value(&group.state),
         group.members,
         number(group.lag),
         lag_time::readable(group.lag_time),
-        lag_time::trend(group.lag_time),
         listing::time(group.last_commit_ms),
         escape::value(&group.group_type),
         optional(protocol),
@@ -169,6 +173,12 @@ fn describe(id: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandEr
         let partitions = output::counted(count, "partition");
         output::warn(&format!("the lag omits {partitions} without a commit"));
     }
+    if description.group.lost > 0 {
+        let records = output::counted(description.group.lost.unsigned_abs(), "record");
+        output::warn(&format!(
+            "the group has lost up to {records} that it had not read before the deletion"
+        ));
+    }
     output::show(options, &description, |description| {
         let mut lines = vec![line(&description.group)];
         lines.extend(description.members.iter().map(member_line));
@@ -202,9 +212,8 @@ fn try_reset(client: &Client, reset: &ResetGroup) -> Result<GroupReset, CommandE
     client.post("/api/v1/groups/reset", &trial)
 }
 
-/// Asks for confirmation if the reset would move committed offsets.
-fn confirm_moves(client: &Client, reset: &ResetGroup) -> Result<(), CommandError> {
-    let planned = try_reset(client, reset)?;
+/// Asks for confirmation if the `planned` reset would move committed offsets.
+fn confirm_moves(planned: &GroupReset) -> Result<(), CommandError> {
     let mut effects = Vec::new();
     for (direction, effect) in [
         (Ordering::Greater, "skips unread records"),
@@ -225,7 +234,7 @@ fn confirm_moves(client: &Client, reset: &ResetGroup) -> Result<(), CommandError
         return Ok(());
     }
 
-    let id = escape::value(&reset.id);
+    let id = escape::value(&planned.id);
     let effects = effects.join(" and ");
     confirm::ask(&format!(
         "This replaces the committed offsets of group {id}, which then {effects}."
@@ -288,11 +297,12 @@ impl Action for GroupAction {
             Self::Config(arguments) => arguments.run(options),
             Self::Describe { group } => describe(group, options),
             Self::Reset(arguments) => {
-                let body = ResetGroup {
+                let mut body = ResetGroup {
                     id: arguments.group.clone(),
                     topic: arguments.topic.clone(),
                     partition: arguments.partition,
                     to: arguments.to,
+                    previewed: None,
                     dry_run: arguments.dry_run,
                 };
                 let client = Client::new(options)?;
@@ -301,7 +311,10 @@ impl Action for GroupAction {
                     announce_creation(&client, &body, asks)?;
                 }
                 if asks {
-                    confirm_moves(&client, &body)?;
+                    let planned = try_reset(&client, &body)?;
+                    confirm_moves(&planned)?;
+                    // Records that arrive while the person answers must not be skipped.
+                    body.previewed = Some(planned.offsets);
                 }
                 let reset = client.post("/api/v1/groups/reset", &body)?;
                 output::show(options, &reset, reset_lines)

@@ -1,6 +1,7 @@
 // The configs of a topic or of brokers, each with a dialog that changes it.
 
 import type { Changed, Read } from "../api/types";
+import { link } from "../lib/router";
 import { Check, type Fields, Input } from "./form";
 import { Badge, NoMatch, Notice } from "./notices";
 import { Previewed } from "./previewed";
@@ -21,6 +22,20 @@ interface Layer {
 
 const withCode = (doc: string) => doc.split("`").map((part, index) => (index % 2 ? <code>{part}</code> : part));
 
+function Value({ of: config }: { of: Config }) {
+  return (
+    <>
+      <Code of={config.display ?? config.value} max={300} />
+      {config.overrides?.map(({ node, display }) => (
+        <small key={node}>
+          <a href={link("/configs", { node, search: config.name })}>Node {node}</a> overrides it with{" "}
+          <Code of={display} max={300} />
+        </small>
+      ))}
+    </>
+  );
+}
+
 function Edit({ config, own, alter }: Layer & { config: Config }) {
   const { name } = config;
   const body = (fields: Fields): { set?: Record<string, string>; unset?: string[] } =>
@@ -39,8 +54,9 @@ function Edit({ config, own, alter }: Layer & { config: Config }) {
       steps={["Save", "Save anyway"]}
       body={body}
       send={alter}
+      isRechecked
       preview={preview}
-      done={({ notes = [] }) => (notes.length === 0 ? `Changed ${name}.` : `${notes.join("; ")}.`)}
+      done={({ notes = [] }) => `${[`Changed ${name}`, ...notes].join("; ")}.`}
     >
       <p>
         <Code of={name} />
@@ -59,8 +75,9 @@ function Edit({ config, own, alter }: Layer & { config: Config }) {
 
 export function ConfigTable({ configs, search = "", ...layer }: Layer & { configs: Config[]; search?: string }) {
   const isOwn = (config: Config) => config.source === layer.own;
-  const rank = (config: Config) => (isOwn(config) ? 0 : config.name.startsWith(search) ? 1 : 2);
-  const found = configs.filter((it) => it.name.includes(search)).sort((a, b) => rank(a) - rank(b));
+  const wanted = search.toLowerCase();
+  const rank = (config: Config) => (isOwn(config) || config.overrides ? 0 : config.name.startsWith(wanted) ? 1 : 2);
+  const found = configs.filter((it) => it.name.includes(wanted)).sort((a, b) => rank(a) - rank(b));
   if (found.length === 0) return <NoMatch hint="Search looks for the text anywhere in a name." />;
   return (
     <Table
@@ -77,7 +94,7 @@ export function ConfigTable({ configs, search = "", ...layer }: Layer & { config
             </>
           ),
         ],
-        ["Value", (it) => <Code of={it.display ?? it.value} max={300} />],
+        ["Value", (it) => <Value of={it} />],
         ["Source", (it) => <Badge tone={isOwn(it) ? "kafka" : "plain"}>{it.source}</Badge>],
         [
           "Actions",

@@ -70,10 +70,9 @@ def test_members_and_lag_are_those_of_the_consumers(broker, api, protocol):
         for dry_run in (True, False):
             assert api.post_status("/groups/reset", id=group, to="earliest", dry_run=dry_run) == 409
     until(lambda: api.get("/groups/show", id=group)["state"] == "Empty", "the members have left", LIMIT_S)
-    assert api.post("/groups/reset", id=group, to="earliest")["offsets"] == [
-        {"topic": "jobs", "partition": 0, "previous": 4, "offset": 0}
-    ]
-    assert committed(broker, group, "jobs", 3) == [0, None, None]
+    moved = api.post("/groups/reset", id=group, to="earliest")["offsets"]
+    assert [one["previous"] for one in moved] == [4, None, None]
+    assert committed(broker, group, "jobs", 3) == [0, 0, 0]
 
 
 def test_lag_is_summed_and_never_negative(broker, api):
@@ -112,6 +111,17 @@ def test_a_reset_of_one_partition_creates_its_group_and_a_dry_run_does_not(broke
         assert api.get_status(f"/groups/{part}", id="new") == 404
     api.post("/groups/reset", id="new", topic="jobs", partition=1, to="latest")
     assert committed(broker, "new", "jobs", 3) == [None, 5, None]
+
+
+def test_a_previewed_reset_may_be_repeated_but_replaces_no_later_commit(broker, api):
+    reset = {"id": "previewed", "topic": "jobs", "to": "latest"}
+    previewed = api.post("/groups/reset", **reset, dry_run=True)["offsets"]
+    for _ in range(2):
+        api.post("/groups/reset", **reset, previewed=previewed)
+    commit(broker, "previewed", "jobs", {0: 2})
+    assert api.post_status("/groups/reset", **reset, previewed=previewed) == 409
+    assert api.post_status("/groups/reset", **reset, previewed=[]) == 400
+    assert committed(broker, "previewed", "jobs", 3) == [2, 5, 0]
 
 
 def test_bad_resets_are_rejected(api):

@@ -5,6 +5,7 @@ mod coordinator;
 mod first_unread;
 mod lag_times;
 mod lagging;
+mod reset;
 mod sampler;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,23 +17,20 @@ use mainstem_broker_core::{
         fanout, page,
     },
 };
-use mainstem_broker_groups::ShareOffset;
 use mainstem_broker_mqtt::lag_time::LagTime;
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::Image;
-use mainstem_record::{Offset, PartitionId, PartitionIndex};
+use mainstem_record::{PartitionId, PartitionIndex};
 
-use self::coordinator::in_use;
 pub(crate) use self::coordinator::{Commit, Snapshot};
 pub(super) use self::coordinator::{SHARE, error_of};
-pub(crate) use self::first_unread::ReadPosition;
+pub(crate) use self::first_unread::{ReadPosition, Unread};
 pub use self::lagging::LaggingGroups;
 pub(super) use self::{first_unread::FirstUnread, sampler::LagSamples};
 use super::{
     Operator,
-    api::{Group, GroupOffset, GroupReset, Member, MovedOffset, ResetGroup},
+    api::{Group, GroupOffset, Member},
     ends::Ends,
-    partitions_of,
     rpc::{Answer, Request, unexpected},
 };
 
@@ -48,19 +46,6 @@ fn commits_of(snapshots: &[Snapshot]) -> Vec<&Commit> {
         .iter()
         .flat_map(|snapshot| &snapshot.commits)
         .collect()
-}
-
-fn lag(image: &Image, ends: &Ends, commit: &Commit) -> Option<i64> {
-    let partition = id_of(image, &commit.topic, commit.partition)?;
-    let bounds = ends.get(&partition)?;
-    let (next, pending) = commit.delivered.unwrap_or((Offset(commit.offset), 0));
-    let offset = ShareOffset {
-        partition,
-        start: Offset(commit.offset).max(bounds.start),
-        next: next.max(bounds.start),
-        pending,
-    };
-    Some(offset.unfinished(image, bounds.end))
 }
 
 impl Operator {
@@ -177,9 +162,8 @@ impl Operator {
                 let bounds = id_of(&image, &topic, partition).and_then(|id| ends.get(&id));
                 Some(GroupOffset {
                     lag_time: commit.as_ref().map(|commit| times.of(commit)),
-                    lag: commit
-                        .as_ref()
-                        .and_then(|commit| lag(&image, &ends, commit)),
+                    lag: commit.as_ref().and_then(|commit| times.records(commit)),
+                    lost: commit.as_ref().map_or(0, |commit| times.lost(commit)),
                     topic,
                     partition,
                     committed: commit.map(|commit| commit.offset),
@@ -189,103 +173,6 @@ impl Operator {
                 })
             }),
         )
-    }
-
-    /// Moves the offsets of a group. Like a commit, a reset needs Read on the group and on the
-    /// topics.
-    ///
-    /// # Errors
-    /// As [`Operator::group`], or [`Error::Conflict`] while the group has members.
-    pub async fn reset_group(
-        &self,
-        caller: &Caller,
-        reset: ResetGroup,
-    ) -> Result<GroupReset, Error> {
-        let group = Resource::Group(&reset.id);
-        self.authorize(caller, Operation::Read, group)?;
-        let commits = match self.find_group(caller, &reset.id).await {
-            Ok(snapshot) if snapshot.group.members > 0 => return Err(in_use()),
-            Ok(snapshot) => snapshot.commits,
-            Err(Error::NotFound(_)) if reset.topic.is_some() => Vec::new(),
-            Err(error) => return Err(error),
-        };
-
-        let targets = self.targets(caller, &reset, commits).await?;
-        let ids = targets.values().map(|(id, _)| *id).collect();
-        let ends = self.ends(ids).await;
-        let mut offsets = Vec::with_capacity(targets.len());
-        for ((topic, partition), (id, previous)) in targets {
-            let text = "is not available; no offset was changed";
-            let unavailable =
-                || Error::Unavailable(format!("partition {topic}-{partition} {text}"));
-            let bounds = *ends.get(&id).ok_or_else(unavailable)?;
-            let offset = self
-                .locate(id, bounds, reset.to, bounds.end)
-                .await
-                .ok_or_else(unavailable)?
-                .0;
-            offsets.push(MovedOffset {
-                topic,
-                partition,
-                previous,
-                offset,
-            });
-        }
-
-        if !reset.dry_run {
-            let commits = offsets.iter().map(|moved| Commit {
-                topic: moved.topic.clone(),
-                partition: moved.partition,
-                offset: moved.offset,
-                delivered: None,
-            });
-            let request = Request::Commit(reset.id.clone(), commits.collect());
-            self.ask_coordinator(&reset.id, request).await?;
-            self.audit(caller, "reset-group", group);
-        }
-
-        Ok(GroupReset {
-            id: reset.id,
-            dry_run: reset.dry_run,
-            offsets,
-        })
-    }
-
-    /// Returns the partitions that a reset affects, by topic and index, each with the current
-    /// commit.
-    async fn targets(
-        &self,
-        caller: &Caller,
-        reset: &ResetGroup,
-        commits: Vec<Commit>,
-    ) -> Result<BTreeMap<(String, i32), (PartitionId, Option<i64>)>, Error> {
-        let mut targets = BTreeMap::new();
-        if let Some(name) = &reset.topic {
-            let topic = self.find_topic(caller, Operation::Read, name).await?;
-            for id in partitions_of(&topic, reset.partition)? {
-                targets.insert((name.clone(), id.index.0), (id, None));
-            }
-        } else if reset.partition.is_some() {
-            return Err(Error::Invalid("a partition needs its topic".to_owned()));
-        }
-
-        let image = self.core().image();
-        for commit in commits {
-            let id = id_of(&image, &commit.topic, commit.partition);
-            let key = (commit.topic, commit.partition);
-            if let Some(id) = id
-                && (reset.topic.is_none() || targets.contains_key(&key))
-            {
-                self.authorize(caller, Operation::Read, Resource::Topic(&key.0))?;
-                targets.insert(key, (id, Some(commit.offset)));
-            }
-        }
-
-        if targets.is_empty() {
-            let text = "the group has no committed offsets: name a topic";
-            return Err(Error::Invalid(text.to_owned()));
-        }
-        Ok(targets)
     }
 
     pub(super) async fn find_group(&self, caller: &Caller, id: &str) -> Result<Snapshot, Error> {
@@ -332,7 +219,6 @@ impl Operator {
     }
 
     async fn with_lag(&self, snapshots: Vec<Snapshot>) -> Vec<Group> {
-        let image = self.core().image();
         let commits = commits_of(&snapshots);
         let ends = self.ends_of(&commits).await;
         let times = self.lag_times(&commits, &ends).await;
@@ -340,15 +226,25 @@ impl Operator {
         let groups = snapshots.into_iter().map(|snapshot| {
             let commits = &snapshot.commits;
             let total = commits.iter().try_fold(0_i64, |total, commit| {
-                let lag = lag(&image, &ends, commit)?;
-                Some(total.saturating_add(lag))
+                Some(total.saturating_add(times.records(commit)?))
             });
+            let lost = commits
+                .iter()
+                .map(|commit| times.lost(commit))
+                .fold(0, i64::saturating_add);
             let longest = commits
                 .iter()
                 .map(|commit| times.of(commit))
                 .reduce(LagTime::longest);
-            let baseline = snapshot.baseline.into_values().reduce(LagTime::longest);
+
+            // A deletion shortens the lag time too, although the group has not caught up.
+            let baseline = if lost > 0 {
+                None
+            } else {
+                snapshot.baseline.into_values().reduce(LagTime::longest)
+            };
             Group {
+                lost,
                 lag: if commits.is_empty() { None } else { total },
                 lag_time: longest.map(|lag| lag.with_trend(baseline)),
                 last_commit_ms: snapshot.last_commits_ms.into_values().max(),

@@ -30,6 +30,7 @@ export function DeleteOffsets({ group: { id, group_type } }: { group: Group }) {
       steps={["Preview", "Delete"]}
       body={body}
       send={(request) => change("/groups/offsets/delete", request)}
+      isRechecked
       preview={preview}
       done={({ offsets }) => `Deleted ${plural(offsets.length, "offset")}.`}
     >

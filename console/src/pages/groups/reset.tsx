@@ -60,7 +60,7 @@ export function Reset({ group: { id, members } }: { group: Group }) {
         {to === "offset" && <Input label="Offset" name="offset" kind="number" required />}
       </div>
       <div class="fields">
-        <Input label="Topic" name="topic" placeholder="All with commits" />
+        <Input label="Topic" name="topic" placeholder="All topics with commits" />
         <Input label="Partition" name="partition" kind="number" placeholder="All" />
       </div>
     </Previewed>

@@ -1,6 +1,6 @@
 // The buttons that change an existing link.
 
-import { change } from "../../api/client";
+import { change, read } from "../../api/client";
 import type { Link } from "../../api/types";
 import { go } from "../../lib/router";
 import { Change } from "../../ui/dialog";
@@ -62,10 +62,14 @@ export function SkipSetAside({ name, topic }: { name: string; topic: string }) {
 
 export function SkipBlocked({ name, record }: { name: string; record: string }) {
   const run = async () => {
+    // The page may be some seconds old.
+    const { blocked_record } = await read("/links/show", { name });
+    if (blocked_record !== record) throw new Error("The link has moved on in the meantime, so nothing was skipped.");
+
     await change("/links/skip", { name });
     return { done: "Skipped the record." };
   };
-  // The key closes the dialog when the link moves on to a record that the user has not seen.
+  // The key withdraws the dialog's button when the link moves on to a record that the user has not seen.
   return (
     <Change key={record} label="Skip record" submit="Skip" kind="danger" run={run}>
       <p>

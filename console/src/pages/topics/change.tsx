@@ -59,6 +59,7 @@ function AddPartitions({ topic: { name, partitions } }: { topic: Topic }) {
       <Input
         label="New total"
         name="total"
+        aliases="partitions"
         kind="number"
         required
         hint={`It has ${plural(partitions, "partition")}.`}
@@ -154,6 +155,7 @@ function Reassign({ topic: { name, replication_factor } }: { topic: Topic }) {
       steps={["Preview", "Reassign"]}
       body={body}
       send={(request) => change("/topics/reassign", request)}
+      isRechecked
       preview={({ partitions }: Changed<"/topics/reassign">) => <Moves label="New replicas" items={partitions} />}
       done={({ partitions }) => `Reassigning ${plural(partitions.length, "partition")}.`}
     >
@@ -163,7 +165,14 @@ function Reassign({ topic: { name, replication_factor } }: { topic: Topic }) {
       <div class="fields">
         <Select label="Change" name="to" initial={to} options={DESTINATIONS} onChange={setTo} />
         {to === "factor" && (
-          <Input label="Replicas" name="factor" kind="number" initial={String(replication_factor)} required />
+          <Input
+            label="Replicas"
+            name="factor"
+            aliases="replication_factor"
+            kind="number"
+            initial={String(replication_factor)}
+            required
+          />
         )}
         {to === "replicas" && (
           <Input
