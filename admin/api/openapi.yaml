@@ -854,6 +854,8 @@ paths:
         - {name: search, in: query, schema: {type: string}, description: 'Part of the client id, in any case.'}
         - {name: state, in: query, schema: {$ref: '#/components/schemas/Trouble'}}
         - {name: has_session, in: query, schema: {type: boolean}}
+        - {name: silent_seconds, in: query, schema: {type: integer, minimum: 1}, description: 'Lists instead the connected devices that
+            have not published for this long, in the state `silent`. Excludes `state` and `has_session`, and needs feature level 8.'}
         - *limit
         - *cursor
       responses: &listTroubledDevices
@@ -1477,6 +1479,18 @@ paths:
         '404': {$ref: '#/components/responses/Rejected', description: No such link.}
         '409': {$ref: '#/components/responses/Rejected', description: It has set nothing of `topic` aside.}
         default: *rejected
+  /links/rewind:
+    post:
+      operationId: rewindLink
+      summary: Send the outbound records of an MQTT link again
+      description: Only a super user may change links, or preview this. The response does not wait for the remote.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/LinkRewind'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/LinkRewound'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such link.}
+        '409': {$ref: '#/components/responses/Rejected', description: The cluster is below feature level 8.}
+        default: *rejected
   /links/remove:
     post:
       operationId: removeLink
@@ -1870,7 +1884,7 @@ components:
         also without security.
       type: object
       required: [client_id, session, counters, last_disconnect, backlog, shared, rights, login_rights, by_service, has_presence, unreachable,
-        window, verdict, subscriptions, disconnects, last_rejection]
+        window, last_published_ms, verdict, subscriptions, disconnects, last_rejection]
       properties:
         verdict: {description: Null below feature level 5., oneOf: [{$ref: '#/components/schemas/DeviceVerdict'}, {type: 'null'}]}
         subscriptions: {type: array, maxItems: 1000, items: {$ref: '#/components/schemas/GrantedSubscription'}}
@@ -1881,6 +1895,8 @@ components:
         counters: {oneOf: [{$ref: '#/components/schemas/Counters'}, {type: 'null'}]}
         window: {type: [integer, 'null'], description: The number of QoS 1 and 2 messages that may be in flight to the client
           at present. Null while it is offline.}
+        last_published_ms: {type: [integer, 'null'], description: The time of the last accepted publish on any connection. Null if no
+          node remembers one.}
         last_disconnect: {oneOf: [{$ref: '#/components/schemas/LastDisconnect'}, {type: 'null'}]}
         backlog: {oneOf: [{$ref: '#/components/schemas/Backlog'}, {type: 'null'}]}
         shared: {type: array, maxItems: 51, items: {$ref: '#/components/schemas/SharedSubscription'}}
@@ -1912,7 +1928,8 @@ components:
       description: '`text` is one sentence, whose wording may change. `at_ms` is the time of the event behind the verdict.'
       type: object
       required: [state, at_ms, text]
-      properties: {state: {type: string, enum: [online, offline, lost, rejected, flapping, shared_id, withheld, throttled, failing]},
+      properties: {state: {type: string, enum: [online, offline, lost, rejected, flapping, shared_id, withheld, throttled, failing,
+          silent]},
         at_ms: {type: [integer, 'null']}, text: {type: string}}
     GrantedSubscription:
       description: The effect of the present ACLs on a subscription. `narrowed_to` is empty unless the caller may see all of it.
@@ -3251,6 +3268,23 @@ components:
       additionalProperties: false
       required: [name]
       properties: {name: {type: string}, topic: {type: string}}
+    LinkRewind:
+      description: '`to_ms` is the time from which the records are sent again. No position moves forward.'
+      type: object
+      additionalProperties: false
+      required: [name, to_ms]
+      properties: {name: {type: string}, to_ms: {type: integer, minimum: 0}, dry_run: {type: boolean}}
+    LinkRewound:
+      type: object
+      required: [name, dry_run, records, oldest_ms, skipped, uncounted, notes]
+      properties:
+        name: {type: string}
+        dry_run: {type: boolean}
+        records: {type: integer, description: The records that the link sends again.}
+        oldest_ms: {type: [integer, 'null'], description: The oldest timestamp of these records.}
+        skipped: {type: object, additionalProperties: {type: integer}, description: 'The records that it will skip instead, by reason.'}
+        uncounted: {type: integer, description: The records of the link's partitions that the count has not reached within 3 seconds.}
+        notes: {type: array, items: {type: string}, description: Warnings for the operator.}
     LinkName:
       type: object
       additionalProperties: false

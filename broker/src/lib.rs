@@ -75,6 +75,7 @@ use mainstem_broker_security::{LoginSecrets, Operation, Quotas, Resource, Securi
 pub use mainstem_env::charge_work;
 pub use mainstem_log::{AbortedTransaction, Chunk, Progress};
 pub use mainstem_metadata::{FeatureLevel, Image, Topic};
+pub use mainstem_sparkplug::route_may_split as sparkplug_route_may_split;
 
 pub use crate::{
     api::Tunnels,

@@ -43,6 +43,22 @@ pub fn value(text: &str) -> String {
     }
 }
 
+/// Formats a list as the value of a `name=value` pair: separated by commas, or `-` if empty.
+pub fn list(items: &[String]) -> String {
+    let item = |item: &String| {
+        if item.contains(',') || item == "-" {
+            quoted(item)
+        } else {
+            value(item)
+        }
+    };
+    if items.is_empty() {
+        "-".to_owned()
+    } else {
+        items.iter().map(item).collect::<Vec<_>>().join(",")
+    }
+}
+
 /// Cuts the text where a URL may hold a secret: at the query, or after the scheme if the URL has an
 /// `@`.
 pub fn without_url_secrets(text: &str) -> String {

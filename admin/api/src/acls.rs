@@ -7,6 +7,7 @@ use std::{
 
 use mainstem_broker::{
     Principal,
+    mqtt_api::NameSearch,
     security::{
         Acl, AclFilter, Authorizer, CheckTarget, METRICS_NAME, Operation, PatternFilter,
         Permission, Resource, ResourceType, Roles, Subject,
@@ -30,7 +31,7 @@ use super::{
 #[serde(deny_unknown_fields)]
 struct PageQuery {
     #[serde(default)]
-    search: String,
+    search: NameSearch,
     user: Option<String>,
     limit: Option<String>,
     cursor: Option<String>,
@@ -77,8 +78,7 @@ pub(super) async fn page(mut call: Call) -> Reply {
                     || (acl.permission == Permission::Deny && former.contains(&acl.principal))
             });
         }
-        let has_text =
-            |acl: &&Arc<Acl>| acl.principal.contains(&search) || acl.name.contains(&search);
+        let has_text = |acl: &&Arc<Acl>| search.finds(&acl.principal) || search.finds(&acl.name);
         let page = paging.page(acls.iter().filter(has_text), |acl| Acl::clone(acl))?;
         Ok(as_json(&page.filter_map(|acl| Some(Rule::from(&**acl)))))
     };
@@ -181,6 +181,15 @@ pub(super) fn check(call: &Call) -> Reply {
         user_id: None,
     };
 
+    if let Some(banned) = security.bans().ban_of(&subject) {
+        return Ok(as_json(&Checked {
+            allowed: false,
+            partly: false,
+            reason: format!("{banned} is banned, whatever the ACLs allow"),
+            acl: None,
+        }));
+    }
+
     let check = |target| security.authorizer().check(&subject, operation, target);
     let mut decision = check(target);
     // A right to the cluster includes the cluster's metrics.
@@ -223,7 +232,10 @@ fn check_target(query: &CheckQuery, operation: Operation) -> Result<CheckTarget<
 }
 
 /// Returns the distinct ACLs of a body, after each has passed `validate`.
-fn parse(body: Rules, validate: fn(&Acl) -> Result<(), Rejection>) -> Result<Vec<Acl>, Rejection> {
+pub(super) fn parse(
+    body: Rules,
+    validate: fn(&Acl) -> Result<(), Rejection>,
+) -> Result<Vec<Acl>, Rejection> {
     let mut acls = BTreeSet::new();
     for (index, rule) in body.acls.into_iter().enumerate() {
         let acl = Acl::try_from(rule).map_err(|reason| Rejection::Invalid(reason).at(index))?;
@@ -234,7 +246,7 @@ fn parse(body: Rules, validate: fn(&Acl) -> Result<(), Rejection>) -> Result<Vec
 }
 
 /// Collects the topics that `topics_of` returns for the Denies among `acls`.
-fn by_principal(
+pub(super) fn by_principal(
     acls: &[Acl],
     topics_of: impl Fn(&Acl) -> Vec<String>,
 ) -> BTreeMap<String, Vec<String>> {

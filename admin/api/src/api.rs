@@ -93,7 +93,7 @@ pub struct SetUser {
 }
 
 /// The body of `POST /users/remove`.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveUser {
     pub name: String,
@@ -231,12 +231,27 @@ pub struct Checked {
 #[derive(Serialize, Deserialize)]
 pub struct Entity(pub BTreeMap<String, Option<String>>);
 
-/// The body of `POST /quotas/set`, and an item of `GET /quotas`.
+/// The command line's body of `POST /quotas/set`, and an item of `GET /quotas`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EntityQuotas {
     pub entity: Entity,
     pub quotas: BTreeMap<QuotaKey, f64>,
+}
+
+/// Parses the value of a quota: a number, or for a rate of bytes also a size such as `10MB`.
+///
+/// # Errors
+/// The text for the user.
+pub fn quota_value(key: QuotaKey, text: &str) -> Result<f64, &'static str> {
+    match (text.parse::<f64>(), key) {
+        (Ok(number), _) if number.is_finite() => Ok(number),
+        (_, QuotaKey::ProducerByteRate | QuotaKey::ConsumerByteRate) => {
+            let size = text.strip_prefix('+').unwrap_or(text);
+            Ok(mainstem_config::parse_bytes(size)? as f64)
+        }
+        _ => Err("the value must be a number"),
+    }
 }
 
 /// The body of `POST /quotas/remove`.

@@ -38,6 +38,7 @@ pub mod links;
 mod login;
 pub mod mqtt;
 mod openmetrics;
+mod parse_errors;
 pub mod query;
 mod quotas;
 mod records;
@@ -54,6 +55,7 @@ mod topics;
 pub mod user_import;
 pub mod user_test;
 mod users;
+pub mod warnings;
 
 use std::sync::{Arc, OnceLock};
 

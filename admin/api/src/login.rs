@@ -34,6 +34,7 @@ pub(super) struct Grant {
     /// The user's revision at the time that the credentials were checked.
     pub(super) revision: Option<Revision>,
     access: Access,
+    ends_own_session: bool,
     /// The prefix of the user's mount point, if the Allows of its token hold only below it.
     pub(super) token_prefix: Option<String>,
 }
@@ -83,6 +84,8 @@ pub(super) async fn authorize(
             return Err(error.into());
         }
     };
+
+    let ends_own_session = access == Access::Logout && session_token(headers).is_some();
     let mut grant = Grant {
         security: security.clone(),
         admitted: Arc::new(admitted),
@@ -91,6 +94,7 @@ pub(super) async fn authorize(
             .revision(login.principal.name(), login.password_id),
         login,
         access,
+        ends_own_session,
         token_prefix: None,
     };
 
@@ -128,7 +132,7 @@ impl Grant {
             return Err(LoginError::BadCredentials.into());
         }
 
-        if self.access == Access::Publish {
+        if self.access == Access::Publish || self.ends_own_session {
             return Ok(());
         }
         let Some(operation) = self.access.needs() else {

@@ -149,6 +149,7 @@ const VERSIONED: &[Route] = &[
     }),
     change("/links/skip", |call| Box::pin(links::skip(call))),
     change("/links/retry", |call| Box::pin(links::retry(call))),
+    change("/links/rewind", |call| Box::pin(links::rewind(call))),
     change("/links/remove", |call| Box::pin(links::remove(call))),
     read("/backups", |call| Box::pin(backup::list(call))),
     change("/mqtt/rebalance", |call| Box::pin(act::rebalance(call))),

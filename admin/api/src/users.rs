@@ -2,12 +2,11 @@
 
 use mainstem_broker::{
     Caller, ErrorCode, Principal,
-    mqtt_api::Removal,
-    security::{
-        AdminError, BanTarget, ImportedUser, NewPassword, ScramMechanism, Security, UserInfo,
-    },
+    mqtt_api::{NameSearch, Removal},
+    security::{AdminError, ImportedUser, NewPassword, ScramMechanism, Security, UserInfo},
 };
 use mainstem_config::{ClientAuth, Config, SaslMechanism};
+use serde::Deserialize;
 
 use super::{
     api::{
@@ -18,21 +17,35 @@ use super::{
     certificate_users,
     reply::{Rejection, Reply, as_json},
     slips,
-    user_import::warnings,
+    user_import::warnings::of_names,
+    warnings,
 };
 
 /// The number of users in a page if the query has no `limit`.
 const USERS_PAGE_DEFAULT: usize = 1000;
+/// The number of users that a search reads at once.
+const SEARCH_STEP: usize = 1000;
+
+/// The parameters of `/users`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WithSearch {
+    #[serde(flatten)]
+    query: UsersQuery,
+    #[serde(default)]
+    search: NameSearch,
+}
 
 pub(super) async fn list(call: Call) -> Reply {
     let security = call.security()?;
     security.users().check_held()?;
 
+    let WithSearch { query, search } = call.query()?;
     let UsersQuery {
         prefix,
         after,
         limit,
-    } = call.query()?;
+    } = query;
     let invalid = || Rejection::Invalid(format!("limit must be from 1 to {USERS_PAGE_MAX}"));
     let limit = limit
         .map_or(Some(USERS_PAGE_DEFAULT), |text| text.parse().ok())
@@ -41,7 +54,8 @@ pub(super) async fn list(call: Call) -> Reply {
 
     let other_logins = Some(other_logins(&call.admin().node()?.config));
     let page = move || {
-        let mut users = starting_with(&security, &prefix.unwrap_or_default(), after, limit + 1);
+        let prefix = prefix.unwrap_or_default();
+        let mut users = find(&security, &prefix, &search, after, limit + 1);
         let has_more = users.len() > limit;
         users.truncate(limit);
         let next = match users.last() {
@@ -60,7 +74,7 @@ pub(super) async fn list(call: Call) -> Reply {
 }
 
 /// Returns the configured kinds of login that need no stored user.
-fn other_logins(config: &Config) -> Vec<String> {
+pub(super) fn other_logins(config: &Config) -> Vec<String> {
     let listeners = config.mqtt_listeners();
     let mut with_tls = listeners.iter().filter(|one| one.transport.has_tls());
     let has_certificates = config.tls.kafka_client_auth != ClientAuth::None
@@ -83,8 +97,29 @@ fn other_logins(config: &Config) -> Vec<String> {
     configured.map(|(kind, _)| kind.to_owned()).collect()
 }
 
+/// Like [`starting_with`], but only for the names that `search` finds. The result may exceed `limit`.
+fn find(
+    security: &Security,
+    prefix: &str,
+    search: &NameSearch,
+    mut after: Option<String>,
+    limit: usize,
+) -> Vec<UserInfo> {
+    let mut found = Vec::new();
+    while found.len() < limit {
+        let users = starting_with(security, prefix, after, SEARCH_STEP);
+        let Some(last) = users.last() else {
+            break;
+        };
+
+        after = Some(last.name.clone());
+        found.extend(users.into_iter().filter(|user| search.finds(&user.name)));
+    }
+    found
+}
+
 /// Like [`mainstem_broker::security::Users::list`], but only for names that start with `prefix`.
-fn starting_with(
+pub(super) fn starting_with(
     security: &Security,
     prefix: &str,
     after: Option<String>,
@@ -122,16 +157,11 @@ pub(super) async fn add(mut call: Call) -> Reply {
         slips::check(&call, slips::in_user(&name, &roles)).await?;
     }
 
-    let users = security.users();
-    let password = users
-        .add(&call.caller, &name, password, roles.clone())
+    let warnings = warnings::users::of_new(&call, &name, &roles)?;
+    let password = security
+        .users()
+        .add(&call.caller, &name, password, roles)
         .await?;
-    let mut warnings = warnings::of_names(&security, [&name], &roles);
-    let image = call.admin().node()?.metadata.image();
-    if image.security.bans.get(&BanTarget::User(name.clone())) == Some(&None) {
-        let remedy = "it cannot log in until `mainstem ban remove user` lifts the ban";
-        warnings.push(format!("the name is retired or banned, so {remedy}"));
-    }
     let user = UserChanged { name, password };
     Ok(as_json(&UserSet { user, warnings }))
 }
@@ -163,7 +193,7 @@ pub(super) async fn passwd(mut call: Call) -> Reply {
     };
     let password = changed.await?;
 
-    let mut warnings = warnings::of_names(&security, [], body.roles.iter().flatten());
+    let mut warnings = of_names(&security, [], body.roles.iter().flatten());
     if leaves_connections {
         let text = "below feature level 8, the connections with the old password stay open";
         warnings.push(text.to_owned());
@@ -183,7 +213,7 @@ async fn set_roles(security: &Security, caller: &Caller, body: SetUser) -> Reply
         .users()
         .set_roles(caller, &name, roles.clone())
         .await?;
-    let warnings = warnings::of_names(security, [], &roles);
+    let warnings = of_names(security, [], &roles);
     let user = UserChanged { name, password };
     Ok(as_json(&UserSet { user, warnings }))
 }
@@ -214,6 +244,9 @@ pub(super) async fn retire(mut call: Call) -> Reply {
     let of_certificates =
         certificate_users::retirement_warnings(&call.admin().node()?.config, &name);
     retired.warnings.extend(of_certificates);
+    retired
+        .warnings
+        .extend(warnings::users::of_links(&call, &name)?);
     Ok(as_json(&retired))
 }
 

@@ -7,8 +7,14 @@ use std::{
 };
 
 use clap::{ArgGroup, Args, Subcommand};
-use mainstem_admin_api::api::{
-    self, CheckQuery, Checked, MQTT_RESOURCE, Rule, Rules, RulesAdded, RulesQuery, RulesRemoved,
+use mainstem_admin_api::{
+    api::{
+        self, CheckQuery, Checked, MQTT_RESOURCE, Rule, Rules, RulesAdded, RulesQuery, RulesRemoved,
+    },
+    warnings::{
+        PlannedChange,
+        acls::{closed_topics, withheld_metrics},
+    },
 };
 use mainstem_broker::security::{
     Acl, CLUSTER_NAME, FILTER_PREFIX, METRICS_NAME, Operation, PatternType, Permission,
@@ -17,8 +23,8 @@ use mainstem_broker::security::{
 use mainstem_process::{escape, settings::path};
 
 use super::{
-    Action, CommandError, client::Client, denials, hints, input, options::ConnectionOptions,
-    output, spelling,
+    Action, CommandError, client::Client, denials, input, options::ConnectionOptions, output,
+    warnings,
 };
 
 /// The exit code of `acl check` for a denial.
@@ -138,47 +144,29 @@ pub(super) fn host(text: &str) -> Result<String, &'static str> {
     }
 }
 
-/// Describes the Kafka topics that new Denies close, in a line for each principal.
-pub(super) fn closed_topics(added: &RulesAdded) -> impl Iterator<Item = String> {
-    added.closed_topics.iter().map(|(principal, topics)| {
-        let topics = if topics.iter().any(|topic| topic == "*") {
-            "every topic (*)".to_owned()
-        } else {
-            output::list(topics)
-        };
-        let principal = escape::value(principal);
-        format!("over Kafka, the Deny closes whole topics to {principal}: {topics}")
-    })
-}
-
-/// Describes the Sparkplug metrics that new Denies withhold, in a line for each principal.
-pub(super) fn withheld_metrics(added: &RulesAdded) -> impl Iterator<Item = String> {
-    added.withheld_metrics.iter().map(|(principal, topics)| {
-        format!(
-            "{} also loses the decoded Sparkplug metrics of the denied messages in {}, and over Kafka \
-             that whole topic, unless an Allow of read names the topic literally",
-            escape::value(principal),
-            output::list(topics)
-        )
-    })
-}
-
-fn add(
-    client: &Client,
-    options: &ConnectionOptions,
-    acls: &[Acl],
-) -> Result<ExitCode, CommandError> {
+fn add(options: &ConnectionOptions, acls: &[Acl]) -> Result<ExitCode, CommandError> {
+    let client = Client::new(options)?;
+    let found = warnings::fetch(&client, &PlannedChange::AddAcls(body(acls)))?;
     let added: RulesAdded = client.post("/acls/add", &body(acls))?;
-    for warning in withheld_metrics(&added) {
-        output::warn(&warning);
+
+    // The closed topics are part of the result.
+    let closed = closed_topics(&added.closed_topics);
+    for warning in found.iter().flatten() {
+        if !closed.contains(warning) {
+            output::warn(warning);
+        }
     }
-    output::show(options, &added, |added| {
+    show_added(options, &added)
+}
+
+fn show_added(options: &ConnectionOptions, added: &RulesAdded) -> Result<ExitCode, CommandError> {
+    output::show(options, added, |added| {
         let mut summary = format!("added {}", output::counted(added.added, "ACL"));
         if added.existing > 0 {
             summary += &format!(" ({} already existed)", added.existing);
         }
         std::iter::once(summary)
-            .chain(closed_topics(added))
+            .chain(closed_topics(&added.closed_topics))
             .collect()
     })
 }
@@ -233,7 +221,12 @@ fn import(options: &ConnectionOptions, path: &Path) -> Result<ExitCode, CommandE
     if file.acls.is_empty() {
         output::warn(&format!("{}: the file has no rules", path.display()));
     }
-    add(&Client::new(options)?, options, &file.acls)
+
+    let added: RulesAdded = Client::new(options)?.post("/acls/add", &body(&file.acls))?;
+    for warning in withheld_metrics(&added.withheld_metrics) {
+        output::warn(&warning);
+    }
+    show_added(options, &added)
 }
 
 fn body(acls: &[Acl]) -> Rules {
@@ -261,21 +254,7 @@ pub(super) fn line(rule: &Rule) -> String {
 impl Action for AclAction {
     fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         match self {
-            Self::Add(rule) => {
-                let acls = rule.acls();
-                // The ACLs differ only in the operation, so checking the first is enough.
-                acls.iter()
-                    .take(1)
-                    .flat_map(spelling::doubts)
-                    .for_each(output::warn);
-                let client = Client::new(options)?;
-                let code = add(&client, options, &acls)?;
-                hints::warn_of_unknown_user(&client, &rule.principal);
-                if let Some(role) = acls.first().and_then(hints::denied_role) {
-                    hints::warn_of_unused_role(&client, role);
-                }
-                Ok(code)
-            }
+            Self::Add(rule) => add(options, &rule.acls()),
             Self::Remove(rule) => remove(options, &rule.acls()),
             Self::List { principal } => list(options, principal.clone()),
             Self::Check(arguments) => check(options, &arguments.query()),

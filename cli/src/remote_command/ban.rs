@@ -3,10 +3,15 @@
 use std::{num::NonZeroU32, process::ExitCode};
 
 use clap::{Args, Subcommand};
-use mainstem_admin_api::api::{AddBan, Ban, BanKind, RemoveBan};
+use mainstem_admin_api::{
+    api::{AddBan, Ban, BanKind, RemoveBan},
+    warnings::PlannedChange,
+};
 use mainstem_process::escape;
 
-use super::{Action, CommandError, client::Client, options::ConnectionOptions, output, spelling};
+use super::{
+    Action, CommandError, client::Client, options::ConnectionOptions, output, spelling, warnings,
+};
 use crate::units;
 
 #[derive(Debug, Subcommand)]
@@ -58,7 +63,14 @@ impl Action for BanAction {
                     value: target.checked_value()?,
                     seconds: *seconds,
                 };
-                let ban: Ban = Client::new(options)?.post("/bans/add", &body)?;
+
+                let client = Client::new(options)?;
+                let planned = PlannedChange::AddBan {
+                    kind: body.kind,
+                    value: body.value.clone(),
+                };
+                warnings::show(&client, &planned)?;
+                let ban: Ban = client.post("/bans/add", &body)?;
                 output::show(options, &ban, |ban| vec![format!("banned {}", line(ban))])
             }
             Self::Remove(target) => {

@@ -2,21 +2,18 @@
 //! names.
 
 use hyper::StatusCode;
-use mainstem_admin_api::api::{USERS_PAGE_MAX, UsersPage, UsersQuery};
-use mainstem_broker::security::{Acl, Permission};
-use mainstem_config::{edit_distance, topic_keys};
+use mainstem_admin_api::warnings::{
+    acls::{unknown_user, user_of},
+    similar::{did_you_mean, nearest},
+};
+use mainstem_config::topic_keys;
 use mainstem_links::api::LinkInfo;
-use mainstem_process::escape;
 use serde_json::{Value, json};
 
 use super::{CommandError, client::Client, output};
 
 /// The number of candidate names to fetch in one request.
 const NAMES_MAX: usize = 1_000;
-/// The longest name that gets a suggestion. The cost of the edit distance is quadratic.
-const NAME_BYTES_MAX: usize = 256;
-/// The largest edit distance that counts as a typing mistake.
-const DISTANCE_MAX: usize = 3;
 /// The maximum number of configs that one hint suggests.
 const KEYS_MAX: usize = 3;
 
@@ -110,51 +107,6 @@ pub(super) fn for_missing(
     Some(listing.hint(client, name))
 }
 
-/// Returns the user that `principal` names, if such a user could be stored.
-pub(super) fn user_of(principal: &str) -> Option<&str> {
-    principal
-        .strip_prefix("User:")
-        .filter(|name| !name.contains('*') && *name != "ANONYMOUS")
-}
-
-/// Returns the role that `acl` denies something. A role with `*` has a warning of its own.
-pub(super) fn denied_role(acl: &Acl) -> Option<&str> {
-    if acl.permission != Permission::Deny || acl.principal.contains('*') {
-        return None;
-    }
-    acl.principal.strip_prefix("Role:")
-}
-
-/// Returns the warning about a Deny for a role that no stored user has.
-pub(super) fn unused_role(role: &str) -> String {
-    format!(
-        "no stored user has the role {}, so this Deny applies to nobody, unless a token or the login \
-         service gives that role",
-        escape::value(role)
-    )
-}
-
-/// Warns if no stored user has the `role` of a Deny. A failed lookup causes no warning.
-pub(super) fn warn_of_unused_role(client: &Client, role: &str) {
-    let mut query = UsersQuery {
-        prefix: None,
-        after: None,
-        limit: Some(USERS_PAGE_MAX.to_string()),
-    };
-
-    while let Ok(page) = client.query::<UsersPage>(USERS.path, &query) {
-        let mut roles = page.users.iter().flat_map(|user| &user.roles);
-        if roles.any(|held| held == role) {
-            return;
-        }
-        if page.next.is_none() {
-            output::warn(&unused_role(role));
-            return;
-        }
-        query.after = page.next;
-    }
-}
-
 /// Warns if `principal` names a user that is not stored. A failed lookup causes no warning.
 pub(super) fn warn_of_unknown_user(client: &Client, principal: &str) {
     let Some(name) = user_of(principal) else {
@@ -163,11 +115,8 @@ pub(super) fn warn_of_unknown_user(client: &Client, principal: &str) {
     // An exact match sorts first among the names with that prefix.
     let found = USERS.page(client, Some(name), 1);
     if found.is_some_and(|(names, _)| !names.iter().any(|stored| stored == name)) {
-        output::warn(&format!(
-            "no user {} is stored, which only a login by certificate, token or login service can do without; {}",
-            escape::value(name),
-            USERS.hint(client, name)
-        ));
+        let hint = USERS.hint(client, name);
+        output::warn(&format!("{}; {hint}", unknown_user(name)));
     }
 }
 
@@ -219,19 +168,7 @@ fn similar_keys<'a>(key: &str, known: &'a [String]) -> Vec<&'a str> {
 
 /// Suggests the entry of `names` that is similar to `name`, or else the listing `command`.
 fn suggestion(name: &str, names: &[String], command: &str) -> String {
-    match nearest(name, names).or_else(|| completion(name, names)) {
-        Some(meant) => format!("did you mean {}?", escape::value(meant)),
-        None => see(command),
-    }
-}
-
-/// Returns the only entry of `names` that begins with `name`, if `name` is most of that entry.
-fn completion<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
-    let mut longer = names.iter().filter(|other| other.starts_with(name));
-    let (Some(only), None) = (longer.next(), longer.next()) else {
-        return None;
-    };
-    (only != name && name.len() * 2 > only.len()).then_some(only.as_str())
+    did_you_mean(name, names).unwrap_or_else(|| see(command))
 }
 
 fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {
@@ -240,22 +177,6 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {
 
 fn see(command: &str) -> String {
     format!("see `mainstem {command}`")
-}
-
-/// Returns the entry of `names` that `name` is most likely a misspelling of.
-pub(super) fn nearest<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
-    if name.len() > NAME_BYTES_MAX {
-        return None;
-    }
-    let typed = name.to_lowercase();
-    let distance_max = (name.len() / 3).min(DISTANCE_MAX);
-    let others = names.iter().map(String::as_str);
-    others
-        .filter(|other| *other != name && other.len().abs_diff(name.len()) <= distance_max)
-        .map(|other| (edit_distance(&other.to_lowercase(), &typed), other))
-        .min()
-        .filter(|(distance, _)| *distance <= distance_max)
-        .map(|(_, other)| other)
 }
 
 // === impl Listing ===
@@ -291,26 +212,5 @@ impl Listing {
             .map(str::to_owned)
             .collect();
         Some((names, !page["next"].is_null()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_close_name_is_suggested() {
-        let names = ["a", "dashboard", "dashboards", "orders"].map(str::to_owned);
-        for (typed, meant) in [
-            ("dashbord", Some("dashboard")),
-            ("odrers", Some("orders")),
-            ("ORDERS", Some("orders")),
-            ("orders", None),
-            ("billing", None),
-            ("b", None),
-            ("", None),
-        ] {
-            assert_eq!(nearest(typed, &names), meant, "{typed}");
-        }
     }
 }

@@ -17,6 +17,7 @@ use super::{
     Action, CommandError,
     client::Client,
     confirm::{self, Confirmation},
+    link_rewind::RewindArguments,
     link_sites,
     listing::{number, optional},
     options::ConnectionOptions,
@@ -80,6 +81,11 @@ pub(crate) enum LinkAction {
         #[arg(long, value_name = "TOPIC")]
         topic: Option<String>,
     },
+    /// Send an MQTT link's outbound records again, for example after a restore of the remote.
+    ///
+    /// The remote's subscribers get them again, so commands repeat. They replace no retained
+    /// message. No position moves forward, and new records wait behind the resent ones.
+    Rewind(RewindArguments),
     /// Print a link's state, figures, last error and options.
     Show(Named),
     /// List the links, one per line.
@@ -547,6 +553,7 @@ impl Action for LinkAction {
                     vec![format!("removed link {}", escape::value(&link.name))]
                 })
             }
+            Self::Rewind(arguments) => arguments.run(options),
             Self::Show(link) => output::show(options, &link.look_up(options)?, details),
             Self::Sites => link_sites::list(options),
             Self::List => {

@@ -24,6 +24,7 @@ mod input;
 mod job;
 mod lag_time;
 pub(crate) mod link;
+mod link_rewind;
 mod link_sites;
 mod listing;
 pub(crate) mod mqtt;

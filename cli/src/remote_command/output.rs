@@ -14,6 +14,9 @@ use serde::Serialize;
 use super::{CommandError, listing::number, options::ConnectionOptions, readable, table};
 use crate::units;
 
+pub(super) use mainstem_admin_api::warnings::counted;
+pub(super) use mainstem_process::escape::list;
+
 /// The width of a terminal that reports none, such as a serial line.
 const WIDTH_DEFAULT: usize = 160;
 
@@ -120,22 +123,6 @@ pub(super) fn warn(text: &str) {
     eprintln!("mainstem: warning: {}", escape::line(text));
 }
 
-/// Formats a list as the value of a `name=value` pair: separated by commas, or `-` if empty.
-pub(super) fn list(items: &[String]) -> String {
-    let item = |item: &String| {
-        if item.contains(',') || item == "-" {
-            escape::quoted(item)
-        } else {
-            escape::value(item)
-        }
-    };
-    if items.is_empty() {
-        "-".to_owned()
-    } else {
-        items.iter().map(item).collect::<Vec<_>>().join(",")
-    }
-}
-
 /// Formats a size as `NAME_bytes=31670`, or on a terminal as `NAME=30.9KiB`.
 pub(super) fn size(name: &str, bytes: Option<u64>) -> String {
     if has_tables() {
@@ -143,10 +130,4 @@ pub(super) fn size(name: &str, bytes: Option<u64>) -> String {
     } else {
         format!("{name}_bytes={}", number(bytes))
     }
-}
-
-/// Formats a count with a noun, such as `1 user` or `2 users`.
-pub(super) fn counted(count: impl ToString, noun: &str) -> String {
-    let count = count.to_string();
-    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
 }

@@ -11,14 +11,13 @@ use std::{
 };
 
 use clap::Subcommand;
+use mainstem_admin_api::warnings::similar::nearest;
 use mainstem_config::{CONFIG_VARIABLE, HOME, PROFILE_VARIABLE};
 use mainstem_process::{escape, settings::variable};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{
-    Action, CommandError, hints, input, listing::optional, options::ConnectionOptions, output,
-};
+use super::{Action, CommandError, input, listing::optional, options::ConnectionOptions, output};
 
 /// The maximum size of the file, enough for thousands of profiles.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -168,7 +167,7 @@ impl Profiles {
     fn get(&self, name: &str) -> Result<&Profile, CommandError> {
         self.profiles.get(name).ok_or_else(|| {
             let names: Vec<_> = self.profiles.keys().cloned().collect();
-            let hint = match hints::nearest(name, &names) {
+            let hint = match nearest(name, &names) {
                 Some(meant) => format!("did you mean {meant}?"),
                 None => "see `mainstem profile list`".to_owned(),
             };

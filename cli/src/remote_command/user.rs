@@ -9,9 +9,12 @@ use std::{
 
 use clap::{Args, Subcommand};
 use hyper::StatusCode;
-use mainstem_admin_api::api::{
-    HashedUser, ImportUsers, RemoveUser, SetUser, USERS_PAGE_MAX, User, UserSet, UsersImported,
-    UsersPage, UsersQuery,
+use mainstem_admin_api::{
+    api::{
+        HashedUser, ImportUsers, RemoveUser, SetUser, USERS_PAGE_MAX, User, UserSet, UsersImported,
+        UsersPage, UsersQuery,
+    },
+    warnings::PlannedChange,
 };
 use mainstem_broker::mqtt_api::UserRemoved;
 use mainstem_mosquitto::{BadLines, LineNote, PasswordLine};
@@ -28,6 +31,7 @@ use super::{
     user_retire::RetireArguments,
     user_sheet::SheetArguments,
     user_test::TestArguments,
+    warnings,
 };
 use crate::units;
 
@@ -139,75 +143,24 @@ pub(crate) struct UserArguments {
     roles: Vec<String>,
 }
 
-/// Counts the retained messages that the removal `body` would withhold, in a dry run.
-fn count_withheld(client: &Client, body: &RemoveUser) -> Result<Option<usize>, CommandError> {
+/// Asks a terminal before the removal of a user that exists.
+fn confirm_removal(client: &Client, body: &RemoveUser) -> Result<(), CommandError> {
     let trial = RemoveUser {
-        name: body.name.clone(),
-        keep_retained: body.keep_retained,
         dry_run: true,
+        ..body.clone()
     };
-    let counted: UserRemoved = client.post("/users/remove", &trial)?;
-    Ok(counted.retained_withheld)
-}
-
-/// Warns if the name can still log in after its removal.
-fn warn_of_other_logins(client: &Client, name: &str) -> Result<(), CommandError> {
-    let query = UsersQuery {
-        prefix: Some(name.to_owned()),
-        after: None,
-        limit: Some("1".to_owned()),
-    };
-    let page: UsersPage = client.query("/users", &query)?;
-    let Some(user) = page.users.iter().find(|user| user.name == name) else {
-        return Ok(());
-    };
-
-    let kinds = match page.other_logins {
-        Some(kinds) if !kinds.is_empty() => kinds.join(" or "),
-        Some(_) if !user.credentials.is_empty() => return Ok(()),
-        // Another node, such as a gateway, may accept logins that this one does not.
-        _ => "certificate or token".to_owned(),
-    };
-
-    let name = escape::value(name);
-    output::warn(&format!(
-        "a {kinds} can still log {name} in after the removal; `mainstem user retire` keeps it out"
-    ));
-    Ok(())
-}
-
-/// Asks a terminal before a removal, or else warns about the retained messages that the removal
-/// will withhold.
-fn announce_removal(
-    client: &Client,
-    body: &RemoveUser,
-    confirmation: &Confirmation,
-) -> Result<(), CommandError> {
-    let asks = confirmation.is_needed();
-    if body.keep_retained && !asks {
-        return Ok(());
+    // No other failure may stop a revocation.
+    if let Err(error) = client.post::<UserRemoved>("/users/remove", &trial)
+        && error.status() == Some(StatusCode::NOT_FOUND)
+    {
+        return Err(error);
     }
 
-    let count = match count_withheld(client, body) {
-        Err(error) if asks && error.status() == Some(StatusCode::NOT_FOUND) => return Err(error),
-        // A failure must not stop a revocation, and an older node does not support dry runs.
-        counted => counted.ok().flatten(),
-    };
-    if let Some(count) = count.filter(|count| *count > 0) {
-        let messages = output::counted(count, "retained message");
-        output::warn(&format!(
-            "this would withhold {messages}; --keep-retained keeps them"
-        ));
-    }
-
-    if asks {
-        confirm::ask(&format!(
-            "This removes user {} with its password and roles, and ends its MQTT sessions with \
-             their waiting messages.",
-            escape::value(&body.name)
-        ))?;
-    }
-    Ok(())
+    confirm::ask(&format!(
+        "This removes user {} with its password and roles, and ends its MQTT sessions with their \
+         waiting messages.",
+        escape::value(&body.name)
+    ))
 }
 
 fn remove(
@@ -216,15 +169,17 @@ fn remove(
     confirmation: &Confirmation,
 ) -> Result<ExitCode, CommandError> {
     let client = Client::new(options)?.waiting(COUNT_WAIT);
-    // A failed check must not stop a revocation.
-    let is_checked = warn_of_other_logins(&client, &body.name).is_ok();
-    if !body.dry_run {
-        announce_removal(&client, body, confirmation)?;
+    let found = warnings::fetch(&client, &PlannedChange::RemoveUser(body.clone()))?;
+    for warning in found.iter().flatten() {
+        output::warn(warning);
+    }
+    if !body.dry_run && confirmation.is_needed() {
+        confirm_removal(&client, body)?;
     }
 
     let client = client.waiting(RESPONSE_WAIT_MAX);
     let removed: UserRemoved = client.post("/users/remove", body)?;
-    if !is_checked {
+    if found.is_none() {
         output::warn("failed to check whether a certificate or token can still log in");
     }
     if removed.retained_withheld.is_none() {

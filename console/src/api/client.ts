@@ -1,5 +1,6 @@
 // Every request of the console.
 
+import { parse } from "../lib/json";
 import { present } from "../lib/router";
 import { persisted, Store } from "../lib/store";
 import type { Body, Changed, ChangeParameters, ChangePath, Parameters, Read, ReadPath } from "./types";
@@ -11,7 +12,7 @@ const WITHOUT_BODY: string[] = ["/users", "/acls/check", "/mqtt/routes/test"] sa
 const TIMEOUT_MS = 60_000;
 const LOGOUT_TIMEOUT_MS = 10_000;
 /** The POSTs that change nothing. */
-const TRIALS: string[] = ["/schemas/check", "/users/import/plan"] satisfies ChangePath[];
+const TRIALS: string[] = ["/schemas/check", "/users/import/plan", "/warnings"] satisfies ChangePath[];
 /** The node's words for a failure before the change began. */
 const UNCHANGED = /^starting: |no \w+ was (changed|deleted)$/;
 
@@ -76,7 +77,7 @@ async function send<T>(path: string, { body, signal, authorization }: Options): 
   } catch {
     throw new ApiError(0, timeout.aborted ? "The node has not answered in a minute." : "The node does not answer.");
   }
-  if (response.ok) return JSON.parse(text) as T;
+  if (response.ok) return parse(text) as T;
   if (response.status === 401 && !authorization && session.value === used && !lapsed.value) {
     lapsed.set(true);
     session.set(null);

@@ -101,6 +101,7 @@ def walk_security(api):
     api.post("/quotas/set", entity={"user": "ann", "client-id": None}, quotas={"mqtt_message_rate": 2.5})
     assert api.get("/quotas")
     api.post("/quotas/remove", entity={"user": "ann", "client-id": None}, keys=["mqtt_message_rate"])
+    assert api.post("/warnings", add_ban={"kind": "user", "value": ADMIN})["warnings"]
     api.post("/bans/add", kind="user", value="ann", seconds=60)
     assert api.get("/bans")
     api.post("/bans/remove", kind="user", value="ann")

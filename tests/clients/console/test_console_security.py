@@ -157,6 +157,7 @@ def test_a_devices_denial_is_explained_and_fixed_with_an_acl(visit, node):
     as_admin(console, node, "/users")
     console.press("Add user")
     console.submit("Add", {"Name": "pump", "Roles": "device"})
+    console.submit("Add anyway")
     device = device_of(node, "pump", console.dialog.locator("code").inner_text())
     console.submit("Done")
     expect(cell(console.row("Users", "pump"), "Roles")).to_have_text("device")
@@ -184,6 +185,7 @@ def test_a_devices_denial_is_explained_and_fixed_with_an_acl(visit, node):
     console.open("/users")
     console.press("Remove", console.row("Users", "pump"))
     console.submit("Remove")
+    console.submit("Remove anyway")
     assert device.wait_closed() == 0x87
 
 

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// The body of `/mqtt/routes/add`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AddRoute {
     pub filter: String,

@@ -238,6 +238,10 @@ impl Operator {
             warnings.extend(older.await?);
         }
 
+        if present.is_none() {
+            warnings.extend(self.warn_of_old_dead_letters(caller, image, name));
+        }
+
         if let Some(name) = dead_letters {
             self.ensure_dead_letter_topic(image, name).await?;
         }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use mainstem_broker_core::{Caller, query::common::Error};
 use mainstem_broker_mqtt::schemas::CompiledSchema;
 use mainstem_broker_security::{Operation, Resource};
-use mainstem_metadata::schemas::TopicSchema;
+use mainstem_metadata::{Image, schemas::TopicSchema};
 
 use crate::Operator;
 
@@ -15,6 +15,23 @@ const TRIED_RECORDS: u64 = 1_000;
 const TRIAL_TIME: Duration = Duration::from_secs(5);
 
 impl Operator {
+    /// Warns if a topic that gets its first schema has a dead-letter topic already.
+    pub(super) fn warn_of_old_dead_letters(
+        &self,
+        caller: &Caller,
+        image: &Image,
+        topic: &str,
+    ) -> Option<String> {
+        let name = &image.dead_letter_topic(topic)?.name;
+        if !self.core().rights(caller).may_describe_topic(name) {
+            return None;
+        }
+        Some(format!(
+            "{name} exists already, and may hold the dead letters of a removed schema or of a \
+             deleted topic with this name"
+        ))
+    }
+
     /// Warns if an older version admits payloads that the newest version forbids.
     pub(super) async fn warn_of_older_versions(
         &self,

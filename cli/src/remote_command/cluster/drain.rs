@@ -3,7 +3,10 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
-use mainstem_admin_api::cluster::{Drain, NodeQuery, Remove};
+use mainstem_admin_api::{
+    cluster::{Drain, NodeQuery, Remove},
+    warnings::PlannedChange,
+};
 use mainstem_broker::{DrainState, DrainStatus};
 
 use crate::remote_command::{
@@ -13,6 +16,7 @@ use crate::remote_command::{
     options::ConnectionOptions,
     output,
     progress::ProgressLines,
+    warnings,
 };
 
 /// The interval between status requests.
@@ -65,16 +69,14 @@ fn show(options: &ConnectionOptions, status: &DrainStatus) -> Result<ExitCode, C
     })
 }
 
+fn warn_of_drain(client: &Client, node: i32) -> Result<(), CommandError> {
+    let cancel = false;
+    warnings::show(client, &PlannedChange::Drain(Drain { node, cancel }))
+}
+
 fn start(client: &Client, node: i32) -> Result<DrainStatus, CommandError> {
     let cancel = false;
-    let status: DrainStatus = client.post("/cluster/drain", &Drain { node, cancel })?;
-    if status.under_replicated > 0 {
-        output::warn(&format!(
-            "{} partitions have fewer replicas than they should until another broker joins",
-            status.under_replicated
-        ));
-    }
-    Ok(status)
+    client.post("/cluster/drain", &Drain { node, cancel })
 }
 
 /// Polls until the drain ends. Fails if the drain is cancelled.
@@ -113,6 +115,10 @@ impl DrainArguments {
         let client = Client::new(options)?;
         let node = self.node;
         let cancel = self.cancel;
+        if !cancel {
+            warn_of_drain(&client, node)?;
+        }
+
         let status = match (cancel, self.no_wait) {
             (true, _) => client.post("/cluster/drain", &Drain { node, cancel })?,
             (false, true) => start(&client, node)?,
@@ -131,6 +137,10 @@ impl RemoveArguments {
             validate_only: true,
         };
         let status: DrainStatus = client.post("/cluster/remove", &remove)?;
+        let needs_drain = status.broker && !status.fenced;
+        if needs_drain {
+            warn_of_drain(&client, self.node)?;
+        }
 
         if self.confirmation.is_needed() {
             let records = if self.force && status.fenced {
@@ -144,7 +154,7 @@ impl RemoveArguments {
             ))?;
         }
 
-        if status.broker && !status.fenced {
+        if needs_drain {
             wait(&client, start(&client, self.node)?)?;
         }
         remove.validate_only = false;

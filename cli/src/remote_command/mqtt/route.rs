@@ -3,11 +3,14 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use mainstem_admin_api::mqtt::routes::{AddRoute, MqttRoute, RemoveRoute, TestQuery, Tested};
+use mainstem_admin_api::{
+    mqtt::routes::{AddRoute, MqttRoute, RemoveRoute, TestQuery, Tested},
+    warnings::PlannedChange,
+};
 use mainstem_process::escape;
 
 use crate::remote_command::{
-    Action, CommandError, client::Client, options::ConnectionOptions, output,
+    Action, CommandError, client::Client, options::ConnectionOptions, output, warnings,
 };
 
 #[derive(Debug, Subcommand)]
@@ -92,19 +95,9 @@ impl Action for RouteAction {
                     partitions: arguments.partitions,
                     from_now: arguments.from_now,
                 };
+                warnings::show(&client, &PlannedChange::AddRoute(body.clone()))?;
+
                 let added: MqttRoute = client.post("/mqtt/routes/add", &body)?;
-
-                if mainstem_sparkplug::route_may_split(
-                    &added.filter,
-                    added.key.as_deref(),
-                    added.partitions,
-                ) {
-                    output::warn(
-                        "this route can send the messages of one Sparkplug edge node to several partitions, where \
-                         aliases get no names; use --filter 'spBv1.0/{group}/+/{node}/#' --key '{group}/{node}'",
-                    );
-                }
-
                 output::show(options, &added, |route| {
                     vec![format!("added {}", line(route))]
                 })

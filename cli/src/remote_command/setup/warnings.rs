@@ -8,6 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use mainstem_admin_api::{
     api::RulesAdded,
     user_import::{naming, unmatched_names_and_roles},
+    warnings::acls::{
+        closed_topics, denied_role, doubts, filter_of, unused_role, user_of, withheld_metrics,
+    },
 };
 use mainstem_broker::{
     filter_overlaps,
@@ -18,27 +21,25 @@ use super::{
     plan::{Kind, Planner},
     routes::Route,
 };
-use crate::remote_command::{acl, hints, output, spelling};
+use crate::remote_command::output;
 
 /// Returns the warnings in the node's answer to new Denies.
 pub(super) fn of_denies(added: &RulesAdded) -> Vec<String> {
-    acl::closed_topics(added)
-        .chain(acl::withheld_metrics(added))
-        .collect()
+    let mut warnings = closed_topics(&added.closed_topics);
+    warnings.extend(withheld_metrics(&added.withheld_metrics));
+    warnings
 }
 
 /// Returns the filter of a Deny, with `+` for each level that a placeholder lets vary.
 fn denied_filter(deny: &Acl) -> Option<String> {
-    let user = hints::user_of(&deny.principal).filter(|name| fills_placeholder(name));
+    let user = user_of(&deny.principal).filter(|name| fills_placeholder(name));
 
-    let levels = spelling::filter_of(deny)?
-        .split('/')
-        .map(|level| match user {
-            _ if level.contains("%c") => "+".to_owned(),
-            Some(name) => level.replace("%u", name),
-            None if level.contains("%u") => "+".to_owned(),
-            None => level.to_owned(),
-        });
+    let levels = filter_of(deny)?.split('/').map(|level| match user {
+        _ if level.contains("%c") => "+".to_owned(),
+        Some(name) => level.replace("%u", name),
+        None if level.contains("%u") => "+".to_owned(),
+        None => level.to_owned(),
+    });
     Some(Vec::from_iter(levels).join("/"))
 }
 
@@ -104,11 +105,7 @@ impl<'a> Planner<'a> {
         let mut by_line = BTreeSet::new();
         for acl in added {
             let line = self.file.acls[*acl];
-            by_line.extend(
-                spelling::doubts(acl)
-                    .into_iter()
-                    .map(|text| (line, text.to_owned())),
-            );
+            by_line.extend(doubts(acl).into_iter().map(|text| (line, text.to_owned())));
         }
 
         let unknown = self.unknown_principals(added);
@@ -123,9 +120,9 @@ impl<'a> Planner<'a> {
                     by_line.insert((line, text));
                 }
                 Some(None) => {
-                    unknown_users.extend(hints::user_of(principal));
-                    let role = hints::denied_role(acl);
-                    by_line.extend(role.map(|role| (line, hints::unused_role(role))));
+                    unknown_users.extend(user_of(principal));
+                    let role = denied_role(acl);
+                    by_line.extend(role.map(|role| (line, unused_role(role))));
                 }
             }
         }

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use mainstem_admin_api::warnings::PlannedChange;
 use mainstem_broker::operator_api::{Topic, TopicDetails};
 use mainstem_process::escape;
 use serde_json::{Value, json};
@@ -14,7 +15,7 @@ use crate::{
         client::Client,
         confirm::{self, Confirmation},
         options::ConnectionOptions,
-        output,
+        output, warnings,
     },
     units,
 };
@@ -47,6 +48,11 @@ impl DeleteArguments {
                 vec![format!("dry run: would delete topic {name} with {records}")]
             });
         }
+
+        let planned = PlannedChange::DeleteTopic {
+            name: self.topic.clone(),
+        };
+        warnings::show(&client, &planned)?;
 
         if self.confirmation.is_needed() {
             let topic = self.deletable(&client)?;

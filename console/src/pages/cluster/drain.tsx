@@ -3,7 +3,9 @@ import { useRead } from "../../api/hooks";
 import type { ClusterNode } from "../../api/types";
 import { plural, size } from "../../lib/format";
 import { Change } from "../../ui/dialog";
+import type { Fields } from "../../ui/form";
 import { Notice } from "../../ui/notices";
+import { warned } from "../../ui/warned";
 
 function Progress({ node }: { node: number }) {
   const status = useRead("/cluster/drain/status", { node }).data;
@@ -36,21 +38,21 @@ export function Drains({ nodes = [] }: { nodes?: ClusterNode[] }) {
 
 export function Drain({ of: { node, broker, decommissioning } }: { of: ClusterNode }) {
   if (!broker) return null;
-  const run = async () => {
-    const status = await change("/cluster/drain", { node, cancel: !!decommissioning });
-    if (decommissioning) return { done: `Node ${node} is back in service.` };
-    if (status.under_replicated === 0) return { done: `Node ${node} is draining.` };
-    const short = plural(status.under_replicated, "partition");
-    return {
-      show: <Notice tone="warn">The drain leaves {short} with too few replicas until another broker joins.</Notice>,
-    };
+  const stop = async () => {
+    await change("/cluster/drain", { node, cancel: true });
+    return { done: `Node ${node} is back in service.` };
   };
+  const start = (fields: Fields) =>
+    warned({ drain: { node } }, fields, "Drain", async () => {
+      await change("/cluster/drain", { node });
+      return { done: `Node ${node} is draining.` };
+    });
   return decommissioning ? (
-    <Change label="Stop drain" kind="small" run={run}>
+    <Change label="Stop drain" kind="small" run={stop}>
       <p>Node {node} takes segments and MQTT clients again.</p>
     </Change>
   ) : (
-    <Change label="Drain" title="Drain node" kind="row" run={run}>
+    <Change label="Drain" title="Drain node" kind="row" run={start}>
       <p>
         This moves all segments of <strong>node {node}</strong> to other brokers, and disconnects its MQTT clients. No
         records are lost.

@@ -6,10 +6,11 @@ import { go } from "../../lib/router";
 import { Change } from "../../ui/dialog";
 import { Check, type Fields, Input, Lines } from "../../ui/form";
 import { Notice } from "../../ui/notices";
+import { warned } from "../../ui/warned";
 
 const CHECK_LABEL = "Try the connection first";
 
-async function add(fields: Fields) {
+function add(fields: Fields) {
   const options = {
     url: fields.text("url").trim(),
     out: fields.lines("out"),
@@ -24,14 +25,16 @@ async function add(fields: Fields) {
     on_reject: fields.isChecked("set-aside") ? ("set-aside" as const) : undefined,
   };
   const request = { name: fields.text("name"), options, check: fields.isChecked("check") };
-  const { name } = await change("/links/add", request).catch((thrown: unknown) => {
-    // The node names the flag of the command line, for which the dialog has a checkbox.
-    const error = asError(thrown);
-    error.message = error.message.replace("--no-check skips this test", `clear "${CHECK_LABEL}" to add it anyway`);
-    throw error;
+  return warned({ set_link: options }, fields, "Add", async () => {
+    const { name } = await change("/links/add", request).catch((thrown: unknown) => {
+      // The node names the flag of the command line, for which the dialog has a checkbox.
+      const error = asError(thrown);
+      error.message = error.message.replace("--no-check skips this test", `clear "${CHECK_LABEL}" to add it anyway`);
+      throw error;
+    });
+    go("/links/show", { name });
+    return { done: "Added the link." };
   });
-  go("/links/show", { name });
-  return { done: "Added the link." };
 }
 
 export function AddLink() {

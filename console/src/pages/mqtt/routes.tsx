@@ -1,5 +1,5 @@
 import { change } from "../../api/client";
-import { useRead, useSlices } from "../../api/hooks";
+import { reload, useRead, useSlices } from "../../api/hooks";
 import { mainstem } from "../../lib/commands";
 import { count } from "../../lib/format";
 import { amend, type Place } from "../../lib/router";
@@ -9,23 +9,27 @@ import { Card, Facts, Heading } from "../../ui/layout";
 import { Badge, Empty, Failure, Loading } from "../../ui/notices";
 import { Listing } from "../../ui/table";
 import { Code, Text } from "../../ui/text";
+import { warned } from "../../ui/warned";
 import { TopicLink } from "../topics/list";
 
-async function add(fields: Fields) {
-  const { filter } = await change("/mqtt/routes/add", {
+function add(fields: Fields) {
+  const route = {
     filter: fields.text("filter"),
     topic: fields.text("topic"),
     key: fields.optional("key"),
     partitions: fields.number("partitions"),
     from_now: fields.isChecked("from-now"),
-  });
-  return {
-    done: (
-      <>
-        Added the route <Text of={filter} />.
-      </>
-    ),
   };
+  return warned({ add_route: route }, fields, "Add", async () => {
+    const { filter } = await change("/mqtt/routes/add", route);
+    return {
+      done: (
+        <>
+          Added the route <Text of={filter} />.
+        </>
+      ),
+    };
+  });
 }
 
 function Remove({ filter }: { filter: string }) {
@@ -53,7 +57,7 @@ function Remove({ filter }: { filter: string }) {
 }
 
 function Tested({ topic }: { topic: string }) {
-  const { data, error } = useRead("/mqtt/routes/test", { topic }, 0);
+  const { data, error } = useRead("/mqtt/routes/test", { topic });
   if (error) return <Failure error={error} />;
   if (!data) return <Loading />;
   return (
@@ -73,6 +77,11 @@ function Tested({ topic }: { topic: string }) {
       />
     </div>
   );
+}
+
+function testTopic(fields: Fields) {
+  amend({ test: fields.text("topic") });
+  reload();
 }
 
 export function Routes({ query: { test } }: Place) {
@@ -124,7 +133,7 @@ export function Routes({ query: { test } }: Place) {
         />
       </Card>
       <Card title="Where does a topic go?">
-        <form class="part inline source" onSubmit={onFields((fields) => amend({ test: fields.text("topic") }))}>
+        <form class="part inline source" onSubmit={onFields(testTopic)}>
           <Input
             label="MQTT topic to test"
             name="topic"
@@ -134,7 +143,7 @@ export function Routes({ query: { test } }: Place) {
           />
           <button>Test</button>
         </form>
-        {test !== undefined && <Tested topic={test} />}
+        {test !== undefined && <Tested key={test} topic={test} />}
       </Card>
     </>
   );

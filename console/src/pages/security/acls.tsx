@@ -11,6 +11,7 @@ import { Card, Heading } from "../../ui/layout";
 import { Badge, Empty, NoMatch } from "../../ui/notices";
 import { type Column, Listing } from "../../ui/table";
 import { Code, Text } from "../../ui/text";
+import { warned } from "../../ui/warned";
 
 /** A filter rule is a topic ACL whose name has this prefix. */
 const MQTT_PREFIX = "mqtt:";
@@ -72,7 +73,7 @@ export const RULE_COLUMNS: Column<Rule>[] = [
   ["Host", (rule) => (rule.host === "*" ? <span class="faint">Any</span> : <Code of={rule.host} />)],
 ];
 
-async function add(fields: Fields) {
+function add(fields: Fields) {
   const [resource, name] = [fields.text("resource"), fields.text("name")];
   const rule = {
     principal: fields.text("principal"),
@@ -83,18 +84,10 @@ async function add(fields: Fields) {
     pattern: fields.isChecked("prefixed") ? "prefixed" : "literal",
     host: fields.optional("host") ?? "*",
   } as Rule;
-  const { added, closed_topics } = await change("/acls/add", { acls: [rule] });
-  const closed = Object.values(closed_topics)
-    .flat()
-    .map((topic) => (topic === "*" ? "all topics" : topic));
-  if (closed.length === 0) return { done: added ? "Added the ACL." : "That ACL exists already." };
-  return {
-    show: (
-      <p>
-        Added. Kafka batches are not filtered, so over Kafka this also closes: <Text of={closed.join(", ")} max={600} />
-      </p>
-    ),
-  };
+  return warned({ add_acls: { acls: [rule] } }, fields, "Add", async () => {
+    const { added } = await change("/acls/add", { acls: [rule] });
+    return { done: added ? "Added the ACL." : "That ACL exists already." };
+  });
 }
 
 function Add() {

@@ -9,6 +9,7 @@ import { Card, Heading } from "../../ui/layout";
 import { Empty } from "../../ui/notices";
 import { Listing } from "../../ui/table";
 import { Text } from "../../ui/text";
+import { warned } from "../../ui/warned";
 
 type Ban = Read<"/bans">[number];
 
@@ -20,10 +21,12 @@ const DURATIONS: [string, string][] = [
   ["", "Until it is lifted"],
 ];
 
-async function add(fields: Fields) {
-  const kind = fields.text("kind") as Ban["kind"];
-  await change("/bans/add", { kind, value: fields.text("value"), seconds: fields.number("seconds") });
-  return { done: "Added the ban." };
+function add(fields: Fields) {
+  const target = { kind: fields.text("kind") as Ban["kind"], value: fields.text("value") };
+  return warned({ add_ban: target }, fields, "Ban", async () => {
+    await change("/bans/add", { ...target, seconds: fields.number("seconds") });
+    return { done: "Added the ban." };
+  });
 }
 
 function Lift({ ban: { kind, value } }: { ban: Ban }) {

@@ -5,13 +5,12 @@ import { useState } from "preact/hooks";
 import { change } from "../../api/client";
 import { revision } from "../../api/hooks";
 import type { Changed } from "../../api/types";
-import { download } from "../../lib/bytes";
-import { csv } from "../../lib/csv";
+import { guarded, saveCsv, unguardedCsv } from "../../lib/csv";
 import { count, plural, size } from "../../lib/format";
 import { useLeaving } from "../../lib/leaving";
-import { Dialog } from "../../ui/dialog";
+import { Dialog, useLock } from "../../ui/dialog";
 import { Check, type Fields, Input, onFields, useAction } from "../../ui/form";
-import { Failure, Notice, toast } from "../../ui/notices";
+import { Failure, Notice, toast, Warnings } from "../../ui/notices";
 import { Text } from "../../ui/text";
 
 const FILE_BYTES_MAX = 32 << 20;
@@ -27,18 +26,6 @@ export const rolesOf = (fields: Fields) =>
     .map((role) => role.trim())
     .filter(Boolean);
 
-export function Warnings({ of: warnings }: { of: string[] }) {
-  return (
-    <>
-      {warnings.map((warning) => (
-        <Notice key={warning} tone="warn">
-          Warning: <Text of={warning} max={600} />
-        </Notice>
-      ))}
-    </>
-  );
-}
-
 function base64Of(file: File): Promise<string> {
   return new Promise((resolve, reject) => {
     const reader = new FileReader();
@@ -48,11 +35,25 @@ function base64Of(file: File): Promise<string> {
   });
 }
 
+/** A phone number is no formula, and has to stay the name that logs in. */
+const writtenName = (name: string) => (/^\+\d+$/.test(name) ? name : guarded(name));
+
+function GuardedNames({ of: users }: { of: Plan["users"] }) {
+  const names = users.map((user) => user.name).filter((name) => writtenName(name) !== name);
+  if (names.length === 0) return null;
+  return (
+    <Notice tone="warn">
+      So that a spreadsheet runs no formula, the file has these names behind an apostrophe or in base64, but they log in
+      as shown here: <Text of={names.join(", ")} max={600} />
+    </Notice>
+  );
+}
+
 function savePasswords(generated: Plan["users"]) {
-  const rows = generated.map((user) => [user.name, user.password ?? ""]);
+  const rows = generated.map((user) => [writtenName(user.name), guarded(user.password ?? "")]);
   // The time in the name keeps a later import from replacing this file.
   const time = new Date().toISOString().slice(0, 19).replaceAll(":", "");
-  download(`passwords-${time}.csv`, { text: csv([["name", "password"], ...rows]) });
+  saveCsv(`passwords-${time}.csv`, unguardedCsv([["name", "password"], ...rows]));
 }
 
 function ChooseFile({ onPlan }: { onPlan: (plan: Plan) => void }) {
@@ -121,7 +122,8 @@ function Outcome({ batches }: { batches: Stored[] }) {
 
 function Apply({ plan: { users, warnings }, close }: { plan: Plan; close: () => void }) {
   const action = useAction();
-  const signal = useLeaving(!!action.isBusy);
+  const signal = useLeaving(false);
+  useLock(!!action.isBusy);
   const [batches, setBatches] = useState<Stored[]>();
   const [isDownloaded, setDownloaded] = useState(false);
   const [isSaved, setSaved] = useState(false);
@@ -157,6 +159,7 @@ function Apply({ plan: { users, warnings }, close }: { plan: Plan; close: () => 
             Save the {plural(generated.length, "generated password")} first. Once this dialog is closed, your file is
             the only copy.
           </p>
+          <GuardedNames of={generated} />
           <button type="button" onClick={save}>
             Save passwords
           </button>

@@ -3,13 +3,14 @@ import { usePages } from "../../api/hooks";
 import type { Changed } from "../../api/types";
 import { mainstem } from "../../lib/commands";
 import { link, type Place } from "../../lib/router";
-import { Change } from "../../ui/dialog";
+import { Change, type Outcome } from "../../ui/dialog";
 import { Check, type Fields, Input, Search } from "../../ui/form";
 import { Card, Heading } from "../../ui/layout";
-import { Badge, Copyable, Empty, NoMatch } from "../../ui/notices";
+import { Badge, Copyable, Empty, NoMatch, Warnings } from "../../ui/notices";
 import { Listing } from "../../ui/table";
 import { Text } from "../../ui/text";
-import { ImportUsers, rolesOf, Warnings } from "./import";
+import { warned } from "../../ui/warned";
+import { ImportUsers, rolesOf } from "./import";
 
 const NewPassword = () => (
   <Input
@@ -21,51 +22,59 @@ const NewPassword = () => (
   />
 );
 
+const LOST_PASSWORD = "A generated password is then lost, and you must set another.";
+
 /** A generated password is shown instead of `text`. */
-function outcome(text: string, { name, password, warnings = [] }: Changed<"/users/add">) {
-  if (!password)
-    return {
-      done: (
-        <>
-          {text} <Text of={name} />.
-          {warnings.map((warning) => (
-            <div key={warning}>
-              Warning: <Text of={warning} max={600} />
-            </div>
-          ))}
-        </>
-      ),
-    };
+function outcome(text: string, { name, password }: Changed<"/users/add">, warnings: string[] = []): Outcome {
+  const user = (
+    <strong>
+      <Text of={name} />
+    </strong>
+  );
+  if (password) {
+    const show = (
+      <>
+        <p>This is the password of {user}. It is shown only once.</p>
+        <Copyable text={password} />
+        <Warnings of={warnings} />
+      </>
+    );
+    return { show, isOnlyCopy: true };
+  }
+
+  const done = (
+    <>
+      {text} {user}.
+    </>
+  );
+  if (warnings.length === 0) return { done };
   return {
     show: (
       <>
-        <p>
-          This is the password of{" "}
-          <strong>
-            <Text of={name} />
-          </strong>
-          . It is shown only once.
-        </p>
-        <Copyable text={password} />
+        <p>{done}</p>
         <Warnings of={warnings} />
       </>
     ),
   };
 }
 
-async function add(fields: Fields) {
-  const body = { name: fields.text("name"), password: fields.optional("password"), roles: rolesOf(fields) };
-  return outcome("Added the user", await change("/users/add", body));
+function add(fields: Fields) {
+  const user = { name: fields.text("name"), roles: rolesOf(fields) };
+  return warned({ add_user: user }, fields, "Add", async () =>
+    outcome("Added the user", await change("/users/add", { ...user, password: fields.optional("password") })),
+  );
 }
 
 function Edit({ user: { name, roles } }: { user: { name: string; roles: string[] } }) {
-  const setRoles = async (fields: Fields) => {
-    const body = { name, keep_password: true, roles: rolesOf(fields) };
-    return outcome("Changed the roles of", await change("/users/passwd", body));
+  const setRoles = (fields: Fields) => {
+    const changed = { name, roles: rolesOf(fields) };
+    return warned({ set_roles: changed }, fields, "Save", async () =>
+      outcome("Changed the roles of", await change("/users/passwd", { ...changed, keep_password: true })),
+    );
   };
   const setPassword = async (fields: Fields) => {
-    const body = { name, password: fields.optional("password") };
-    return outcome("Changed the password of", await change("/users/passwd", body));
+    const changed = await change("/users/passwd", { name, password: fields.optional("password") });
+    return outcome("Changed the password of", changed, changed.warnings);
   };
   const user = (
     <strong>
@@ -78,7 +87,14 @@ function Edit({ user: { name, roles } }: { user: { name: string; roles: string[]
         <p>These roles replace those of {user}, who loses the rights of any role that you remove.</p>
         <Input label="Roles" name="roles" initial={roles.join(", ")} hint="Separated by commas." />
       </Change>
-      <Change label="Password" title="Change password" submit="Change" kind="small" run={setPassword}>
+      <Change
+        label="Password"
+        title="Change password"
+        submit="Change"
+        kind="small"
+        run={setPassword}
+        ifUnknown={LOST_PASSWORD}
+      >
         <p>The present password of {user} stops working, and the connections that used it close.</p>
         <NewPassword />
       </Change>
@@ -87,15 +103,12 @@ function Edit({ user: { name, roles } }: { user: { name: string; roles: string[]
 }
 
 function Remove({ name }: { name: string }) {
-  const remove = async (fields: Fields) => {
-    await change("/users/remove", { name, keep_retained: fields.isChecked("keep") });
-    return {
-      done: (
-        <>
-          Removed the user <Text of={name} />.
-        </>
-      ),
-    };
+  const remove = (fields: Fields) => {
+    const removal = { name, keep_retained: fields.isChecked("keep-retained") };
+    return warned({ remove_user: removal }, fields, "Remove", async () => {
+      await change("/users/remove", removal);
+      return outcome("Removed the user", { name });
+    });
   };
   return (
     <Change label="Remove" title="Remove user" kind="row" run={remove}>
@@ -111,7 +124,7 @@ function Remove({ name }: { name: string }) {
         keep it out, ban the user first.
       </p>
       <p>Subscribers no longer get the user's retained messages, unless you keep them.</p>
-      <Check label="Keep the retained messages" name="keep" />
+      <Check label="Keep the retained messages" name="keep-retained" />
     </Change>
   );
 }
@@ -132,9 +145,9 @@ function Roles({ roles }: { roles: string[] }) {
   );
 }
 
-export function Users({ query: { prefix } }: Place) {
-  const users = usePages(prefix ?? "", async ({ cursor, limit }, signal) => {
-    const page = await read("/users", { prefix, after: cursor, limit }, signal);
+export function Users({ query: { search } }: Place) {
+  const users = usePages(search ?? "", async ({ cursor, limit }, signal) => {
+    const page = await read("/users", { search, after: cursor, limit }, signal);
     return { items: page.users, next: page.next, unreachable: [] };
   });
   const none = (
@@ -146,7 +159,7 @@ export function Users({ query: { prefix } }: Place) {
     <>
       <Heading title="Users" about="Manage the logins for MQTT, Kafka and this console.">
         <ImportUsers />
-        <Change label="Add user" submit="Add" icon="plus" kind="primary" run={add}>
+        <Change label="Add user" submit="Add" icon="plus" kind="primary" run={add} ifUnknown={LOST_PASSWORD}>
           <Input label="Name" name="name" required />
           <NewPassword />
           <Input label="Roles" name="roles" hint="Separated by commas." />
@@ -155,10 +168,10 @@ export function Users({ query: { prefix } }: Place) {
       <Card>
         <Listing
           label="Users"
-          tools={<Search label="Name starts with" name="prefix" />}
+          tools={<Search label="Search users" />}
           of={users}
           id={(user) => user.name}
-          empty={prefix ? <NoMatch hint="Search looks at the start of a name." /> : none}
+          empty={search ? <NoMatch hint="Search for any part of a name." /> : none}
           minor={["Credentials"]}
           columns={[
             [

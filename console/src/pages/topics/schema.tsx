@@ -6,6 +6,7 @@ import type { LogRecord } from "../../api/types";
 import { bytesOf, decode } from "../../lib/bytes";
 import { dateTime, NONE, yesNo } from "../../lib/format";
 import { link } from "../../lib/router";
+import { Age } from "../../ui/age";
 import { Card, Facts } from "../../ui/layout";
 import { Empty, Failure, Loading } from "../../ui/notices";
 import { Listing, Table } from "../../ui/table";
@@ -44,6 +45,7 @@ function DeadLetters({ topic }: { topic: string }) {
   });
   return (
     <Card title="Invalid messages" tools={<TopicLink name={topic} />}>
+      <p class="part faint">These outlast a deleted topic, so older ones may be from another topic of this name.</p>
       <Listing
         label="Invalid messages"
         of={letters}
@@ -106,7 +108,8 @@ export function Schema({ name, isDenied }: { name: string; isDenied: boolean }) 
     const all = await read("/schemas", undefined, signal);
     return all.some(({ topic }) => topic === name) ? read("/schemas/show", { topic: name }, signal) : null;
   };
-  const { data: schema, error, isLoading } = useLoad(name, load, 0);
+  const loaded = useLoad(name, load, 0);
+  const { data: schema, error, isLoading } = loaded;
   if (isDenied)
     return (
       <Card>
@@ -132,6 +135,7 @@ export function Schema({ name, isDenied }: { name: string; isDenied: boolean }) 
             With a Protobuf, Avro or JSON schema, this topic's payloads can be decoded, checked and framed.
           </Empty>
         )}
+        <Age of={loaded} />
       </Card>
       {schema?.dead_letter_topic && <DeadLetters topic={schema.dead_letter_topic} />}
       {schema && <Files schema={schema} />}

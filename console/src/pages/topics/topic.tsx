@@ -10,6 +10,7 @@ import { Card, Heading, Tabs } from "../../ui/layout";
 import { Badge, Empty, Failure, Loading } from "../../ui/notices";
 import { Listing } from "../../ui/table";
 import { Text } from "../../ui/text";
+import { warned } from "../../ui/warned";
 import { isProtected, Reassignments, TopicActions } from "./change";
 import { TopicFigures } from "./figures";
 import { Schema } from "./schema";
@@ -85,8 +86,7 @@ export function TopicPage({ query }: Place) {
   const name = query.name ?? "";
   const { data: topic, error } = useRead("/topics/show", { name });
   const tab = TABS.find((one) => one === query.tab) ?? "partitions";
-  const remove = async (fields: Fields) => {
-    if (fields.text("name") !== name) throw new Error("That is not the name of this topic.");
+  const remove = async () => {
     await change("/topics/delete", { name });
     go("/topics");
     return {
@@ -96,6 +96,10 @@ export function TopicPage({ query }: Place) {
         </>
       ),
     };
+  };
+  const confirm = async (fields: Fields) => {
+    if (fields.text("name") !== name) throw new Error("That is not the name of this topic.");
+    return warned({ delete_topic: { name } }, fields, "Delete", remove);
   };
   return (
     <>
@@ -107,7 +111,7 @@ export function TopicPage({ query }: Place) {
         )}
         {topic && <TopicActions topic={topic} />}
         {topic && !topic.internal && !isProtected(topic) && (
-          <Change label="Delete" title="Delete topic" kind="danger" run={remove}>
+          <Change label="Delete" title="Delete topic" kind="danger" run={confirm}>
             <p>
               This deletes{" "}
               <strong>
