@@ -135,7 +135,7 @@ impl Operator {
             return Err(Error::Invalid(text));
         }
 
-        let topic = self.topic_to_write(caller, &request.topic).await?;
+        let (topic, created) = self.topic_to_write(caller, &request.topic).await?;
         let plan = self.plan(&topic, request).await?;
         let appends = plan.into_iter().map(|(id, batches)| {
             let operator = self.clone();
@@ -171,17 +171,22 @@ impl Operator {
         Ok(Produced {
             topic: topic.name.clone(),
             records: stored.into_iter().map(|(_, position)| position).collect(),
+            created,
         })
     }
 
-    /// Returns the topic to produce to. A missing topic is created as by a producer's Metadata
-    /// request.
-    async fn topic_to_write(&self, caller: &Caller, name: &str) -> Result<Arc<Topic>, Error> {
+    /// Returns the topic to produce to, and whether it was missing. A missing topic is created as by
+    /// a producer's Metadata request.
+    async fn topic_to_write(
+        &self,
+        caller: &Caller,
+        name: &str,
+    ) -> Result<(Arc<Topic>, bool), Error> {
         if name.len() > NAME_BYTES_MAX {
             let text = "a topic name has at most 249 characters";
             return Err(Error::Invalid(text.to_owned()));
         }
-        let topic = match self.find_topic(caller, Operation::Write, name).await {
+        let (topic, was_missing) = match self.find_topic(caller, Operation::Write, name).await {
             Err(Error::NotFound(missing)) if self.core().config.kafka.auto_create_topics => {
                 let may_create = self.authorize_topic(caller, op::CreateTopic, name);
                 may_create.map_err(|denied| Error::NotFound(format!("{missing}, and {denied}")))?;
@@ -190,15 +195,15 @@ impl Operator {
                     .broker
                     .auto_create_topics(caller, &[name.to_owned()])
                     .await;
-                created.pop().ok_or_else(unexpected)??
+                (created.pop().ok_or_else(unexpected)??, true)
             }
-            found => found?,
+            found => (found?, false),
         };
         if topic.is_brokers_own() {
             let text = format!("cannot produce to internal topic '{name}'");
             return Err(Error::Invalid(text));
         }
-        Ok(topic)
+        Ok((topic, was_missing))
     }
 
     /// Partitions the records of a produce request, and builds the record batches of each

@@ -115,6 +115,11 @@ impl Client {
         self
     }
 
+    /// Runs `future` on the runtime of this client.
+    pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        self.runtime.block_on(future)
+    }
+
     pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CommandError> {
         self.call(Method::GET, path, Vec::new())
     }
@@ -199,6 +204,7 @@ impl Client {
         path: &str,
         body: Vec<u8>,
     ) -> Result<Response<Bytes>, CommandError> {
+        let is_post = method == Method::POST;
         let mut request = Request::builder().method(method).uri(path);
         if !body.is_empty() {
             request = request.header(header::CONTENT_TYPE, "application/json");
@@ -215,11 +221,11 @@ impl Client {
             let env = Env::real();
             self.target.server.send(&env, request, self.limits).await
         });
-        response.map_err(|error| self.failed(&error))
+        response.map_err(|error| self.failed(&error, is_post))
     }
 
     /// Converts an HTTP error to a command error with advice.
-    fn failed(&self, error: &HttpError) -> CommandError {
+    fn failed(&self, error: &HttpError, is_post: bool) -> CommandError {
         let hint = match error {
             HttpError::Connect(_) => "; is the node running, and is this its admin.listen?",
             HttpError::Untrusted(_) => "; use --ca with the node's CA, or --config with its file",
@@ -229,12 +235,17 @@ impl Client {
             }
             _ => "",
         };
-        let reason = format!("{error}{hint}");
-        match error {
-            HttpError::Http(_) | HttpError::TooLarge(_) | HttpError::Timeout(_) => {
-                self.unanswered(reason)
-            }
-            _ => self.unreachable(reason),
+        let may_have_arrived = matches!(
+            error,
+            HttpError::Http(_) | HttpError::TooLarge(_) | HttpError::Timeout(_)
+        );
+
+        if !may_have_arrived {
+            self.unreachable(format!("{error}{hint}"))
+        } else if is_post {
+            self.unanswered(format!("{error}, so the outcome is unknown{hint}"))
+        } else {
+            self.unanswered(format!("{error}{hint}"))
         }
     }
 

@@ -182,7 +182,8 @@ def test_produced_records_reach_kafka_and_mqtt_clients(api, kafka, devices):
         {},
     ]
     produced = api.post("/records/produce", topic="fresh", partition=1, records=records)
-    assert produced == {"topic": "fresh", "records": [{"partition": 1, "offset": offset} for offset in range(3)]}
+    positions = [{"partition": 1, "offset": offset} for offset in range(3)]
+    assert produced == {"topic": "fresh", "records": positions, "created": True}
     read = kafka.consume(["fresh"])["fresh"]
     assert [(one.key, one.value, one.headers) for one in read] == [
         ("küche".encode(), b"\0\xff", (("h", b"1"), ("h", None))),

@@ -223,6 +223,20 @@ def test_groups(cli):
     assert_asks(cli, "group delete reader", "This deletes group reader with 1 offset.", "group list")
 
 
+def test_a_reset_skips_no_record_that_arrives_during_the_question(cli):
+    fill(cli, "growing")
+    cli.run("group", "reset", "late", "--topic", "growing", "--to", 2)
+    produce = ("topic", "produce", "growing", "--value", "6")
+    code, shown = cli.answered("y", "group", "reset", "late", "--to", "latest", meanwhile=lambda: cli.run(*produce))
+    assert code == 0, shown
+    assert "committed=5 end_offset=6" in cli.text("group", "describe", "late")
+
+
+def test_a_doubtful_change_gets_the_consoles_warning(cli):
+    assert "created topic mistyped" in cli.answered("", "topic", "produce", "mistyped", "--value", "1")[1]
+    assert "has a blank" in cli.answered("", "mqtt", "route", "add", "--filter", " z/#", "--topic", "zones")[1]
+
+
 def test_a_session(cli, devices):
     device = devices("pump").start(expiry=3_600)
     device.subscribe("commands/pump")

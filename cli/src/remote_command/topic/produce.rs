@@ -246,7 +246,14 @@ impl Producer<'_> {
         if answer.as_ref().is_err_and(CommandError::is_outcome_unknown) {
             self.in_doubt = self.batch.records.len();
         }
-        let Produced { records, .. } = answer?;
+        let Produced {
+            topic,
+            records,
+            created,
+        } = answer?;
+        if created {
+            output::warn(&format!("created topic {topic}, which did not exist"));
+        }
 
         for &Position { partition, offset } in &records {
             let stored = self.stored.entry(partition).or_insert(ProducedRange {

@@ -1,11 +1,13 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { ApiError, change, read } from "../../api/client";
 import type { Binary } from "../../api/types";
 import { fromHex } from "../../lib/bytes";
 import { isJson } from "../../lib/json";
-import { Change } from "../../ui/dialog";
+import { Change, type Outcome } from "../../ui/dialog";
 import { Check, Choice, Fields, Input, Lines, Select } from "../../ui/form";
+import { Notice } from "../../ui/notices";
+import { Text } from "../../ui/text";
 import { Published } from "./recipients";
 import type { Selector } from "./records";
 
@@ -65,16 +67,40 @@ async function produce(fields: Fields) {
   return records.map(({ partition, offset }) => `Produced to ${topic}-${partition} at offset ${offset}.`);
 }
 
-/** It begins with what is being watched, and then with the last message sent. */
-export function Publish({ selector }: { selector: Selector }) {
+/** After any other error, the record's own request reports what is wrong. */
+async function isMissing(topic: string): Promise<boolean> {
+  try {
+    await read("/topics/partitions", { name: topic, limit: 1 });
+    return false;
+  } catch (error) {
+    return error instanceof ApiError && error.status === 404;
+  }
+}
+
+/** Asks before a record creates its topic, whose name may be mistyped. */
+async function unlessMissing(topic: string, send: () => Promise<Outcome>): Promise<Outcome> {
+  if (!(await isMissing(topic))) return send();
+
+  const ask = (
+    <Notice tone="warn">
+      The topic <Text of={topic} max={249} /> does not exist. This record creates it, if the node allows that.
+    </Notice>
+  );
+  return { ask, submit: "Create and publish", confirm: send };
+}
+
+function PublishTo({ selector }: { selector: Selector }) {
   const [chosen, setChosen] = useState<"mqtt" | "kafka">();
   const [last, setLast] = useState(new Fields());
   const protocol = chosen ?? (selector.topic === undefined ? "mqtt" : "kafka");
-  const run = async (fields: Fields) => {
+  const send = async (fields: Fields) => {
     const done = await (protocol === "mqtt" ? publish(fields) : produce(fields));
     setLast(fields);
     return { done };
   };
+  const run = (fields: Fields) =>
+    protocol === "mqtt" ? send(fields) : unlessMissing(fields.text("kafka-topic"), () => send(fields));
+
   const named = (name: string, fallback?: string) => ({ name, initial: last.optional(name) ?? fallback });
   const exact = /[+#]/.test(selector.filter ?? "") ? undefined : selector.filter;
   return (
@@ -120,3 +146,8 @@ export function Publish({ selector }: { selector: Selector }) {
     </Change>
   );
 }
+
+/** It begins with what is being watched. The last message sent is offered again only while that stays the same. */
+export const Publish = ({ selector }: { selector: Selector }) => (
+  <PublishTo key={JSON.stringify([selector.topic, selector.filter])} selector={selector} />
+);
