@@ -40,10 +40,21 @@ export class OutputFile {
       this.spool ??= await Spool.open();
       return this.spool.add(held);
     }
-    await this.clicked();
-    const file = await window.showSaveFilePicker({ suggestedName: this.name });
+    const file = await this.pick(window.showSaveFilePicker.bind(window));
     this.stream = await file.createWritable();
     await this.stream.write(held);
+  }
+
+  /** Asks again if the user cancels the picker, because the text so far would be lost. */
+  private async pick(showPicker: NonNullable<Window["showSaveFilePicker"]>): Promise<FileSystemFileHandle> {
+    for (;;) {
+      await this.clicked();
+      try {
+        return await showPicker({ suggestedName: this.name });
+      } catch (error) {
+        if (!(error instanceof DOMException && error.name === "AbortError")) throw error;
+      }
+    }
   }
 
   async save(): Promise<void> {

@@ -169,10 +169,13 @@ def test_a_large_export_streams_into_a_picked_file(console, broker):
     console.open("/messages", filter="bulky/#")
     # A headless browser has no dialog for files, so the picker returns a file in the page's own storage.
     picked = "(await navigator.storage.getDirectory()).getFileHandle('picked', { create: true })"
-    console.page.evaluate(f"() => {{ window.showSaveFilePicker = async () => {picked} }}")
+    # The user cancels it the first time.
+    cancel = "if (!window.wasCancelled) { window.wasCancelled = true; throw new DOMException('', 'AbortError') }"
+    console.page.evaluate(f"() => {{ window.showSaveFilePicker = async () => {{ {cancel}; return {picked} }} }}")
     console.press("Export")
     console.submit("Save as JSON lines")
-    console.dialog.get_by_role("button", name="Choose a file").click(timeout=90_000)
+    for _ in range(2):
+        console.dialog.get_by_role("button", name="Choose a file").click(timeout=90_000)
     expect(console.dialog).to_contain_text("Exported 48 records", timeout=90_000)
     offsets = """async () => {
         const text = await (await (await showSaveFilePicker()).getFile()).text();
