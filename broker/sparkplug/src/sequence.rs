@@ -4,14 +4,18 @@
 //! it may never reach the log, and later data would then be decoded with outdated aliases.
 //!
 //! The edge node gives its birth the number 0, and counts its later messages up to 255, after which
-//! the numbers wrap to 0. An early return to 1 therefore shows that a birth was lost. Any other gap
-//! is treated as lost data, and the aliases stay in use. The broker never requests a new birth, so
-//! dropping the aliases at every gap would stop the decoding until the edge node sends one itself.
+//! the numbers wrap to 0. If new data has a lower number than the data before, a message with the
+//! number 0 is missing, and that may have been a birth. A gap that leads upwards is treated as lost
+//! data, and the aliases stay in use. The broker never requests a new birth, so dropping the aliases
+//! at every gap would stop the decoding until the edge node sends one itself.
 //!
 //! Data that is older than its birth has two causes. A link may repeat messages from before the birth,
 //! which breaks the numbers. Or the edge node's clock has stepped back, and the numbers continue.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+};
 
 use crate::{
     Kind, Topic,
@@ -19,8 +23,8 @@ use crate::{
     replay::Replay,
 };
 
-/// A return to 1 after these numbers is neither a swap of two messages nor a short loss around 0.
-const FAR_FROM_ZERO: std::ops::Range<u8> = 3..250;
+/// The longest step across 0 that counts as a loss of data, such as that from 250 to 1.
+const SHORT_STEP_MAX: u8 = 7;
 /// The most messages for which a repeat outweighs the number that is due next. A longer run may be
 /// live data, from a clock that has stepped back while a message was lost.
 const REPEAT_MESSAGES_MAX: u8 = 128;
@@ -31,6 +35,12 @@ pub(crate) struct Sequence {
     pub(crate) last: Option<u8>,
     /// True once the numbers have stood still or gone back, as when each device counts for itself.
     is_erratic: bool,
+    /// A hash of the last message's sender. `None` if that message is unknown or a birth of the edge node.
+    last_sender: Option<u64>,
+    /// True once one sender has continued the numbers of another.
+    is_shared: bool,
+    /// The number that preceded the messages which a link or a bridge is repeating.
+    before_repeat: Option<u8>,
     /// The latest timestamp of the edge node's data, also from before its birth. 0 before the first
     /// data, and `None` if the timestamp is unknown.
     pub(crate) latest_data_ms: Option<u64>,
@@ -41,6 +51,11 @@ pub(crate) struct Sequence {
     /// The edge node's time by its last birth or its live data since. Unlike `latest_data_ms`, this
     /// time follows a step back.
     pub(crate) clock_ms: Option<u64>,
+}
+
+/// Whether a step from `last` to `seq` is neither a swap of two messages nor a short loss around 0.
+fn falls_far(last: u8, seq: u8) -> bool {
+    seq > 0 && last.saturating_sub(seq) > 1 && seq.wrapping_sub(last) > SHORT_STEP_MAX
 }
 
 impl Sequence {
@@ -89,16 +104,34 @@ impl Sequence {
         }
     }
 
-    /// Notes a message's number, and returns whether the numbers have begun anew.
-    pub(crate) fn advance(&mut self, seq: Option<u8>, sent_ms: Option<u64>) -> bool {
+    /// Notes a message's number, and returns whether the numbers have begun anew. `sender` tells the
+    /// edge node and its devices apart.
+    pub(crate) fn advance(&mut self, sender: &str, seq: Option<u8>, sent_ms: Option<u64>) -> bool {
+        let sender = BuildHasherDefault::<DefaultHasher>::default().hash_one(sender);
+        let is_same_sender = self.last_sender.replace(sender) == Some(sender);
         let Some((last, seq)) = std::mem::replace(&mut self.last, seq).zip(seq) else {
+            self.before_repeat = None;
             return false;
         };
-        if seq == 1 && sent_ms.is_some() && sent_ms <= self.latest_data_ms.min(self.clock_ms) {
-            // A link or a bridge is repeating messages.
+
+        let is_next = last.wrapping_add(1) == seq;
+        self.is_shared |= is_next && !is_same_sender;
+        if sent_ms.is_some() && sent_ms <= self.latest_data_ms.min(self.clock_ms) {
+            // A link or a bridge may be repeating messages.
+            if !is_next {
+                self.before_repeat.get_or_insert(last);
+            }
             return false;
         }
-        let is_restart = !self.is_erratic && seq == 1 && FAR_FROM_ZERO.contains(&last);
+
+        let last = self.before_repeat.take().unwrap_or(last);
+        if is_next {
+            return false;
+        }
+
+        // Among devices that count for themselves, the numbers fall from one device to the next.
+        let has_one_counter = seq == 1 || is_same_sender || self.is_shared;
+        let is_restart = !self.is_erratic && has_one_counter && falls_far(last, seq);
         self.is_erratic |= !is_restart && seq.wrapping_sub(last).cast_signed() <= 0;
         is_restart
     }
@@ -190,7 +223,7 @@ impl Continuity {
             return Some(Discontinuity::Repeat);
         }
 
-        let is_restart = sequence.advance(seq, timestamp);
+        let is_restart = sequence.advance(topic.device.unwrap_or_default(), seq, timestamp);
         if topic.kind == Kind::Data {
             sequence.note_data_time(is_next, timestamp, &payload);
         } else if topic.kind == Kind::Birth {

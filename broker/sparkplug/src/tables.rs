@@ -260,7 +260,7 @@ impl Tables {
             && self.note_for_replay(&node, &key, seq, head.timestamp, &payload, receipt);
 
         if topic.kind == Kind::Birth {
-            self.advance(&node, seq, head.timestamp);
+            self.advance(&node, &key, seq, head.timestamp);
             if let Some(node) = self.senders.get_mut(node.as_str()) {
                 node.sequence.clock_ms = head.timestamp.or(node.sequence.clock_ms);
             }
@@ -312,7 +312,7 @@ impl Tables {
 
         match (topic.kind, topic.device) {
             (Kind::Death, Some(_)) => {
-                self.advance(&node, seq, head.timestamp);
+                self.advance(&node, &key, seq, head.timestamp);
                 Ok(self.mark_dead(&key, sent_ms))
             }
             (Kind::Death, None) => {
@@ -408,7 +408,7 @@ impl Tables {
         // A message that is older than all of the sender's data repeats none of it.
         let may_repeat = older_ms.is_none() || former_ms.is_some();
         let repeatable_ms = if may_repeat { sent_ms } else { None };
-        self.advance(node, seq, repeatable_ms);
+        self.advance(node, key, seq, repeatable_ms);
         if let Some(SenderState { sequence, .. }) = self.senders.get_mut(node) {
             sequence.note_data_time(is_next == Some(true), sent_ms, payload);
         }
@@ -424,7 +424,7 @@ impl Tables {
 
     /// Notes the number of a message from an edge node or its devices. After a death, only the next
     /// number shows that the death was a late will, rather than that a birth is missing.
-    fn advance(&mut self, node: &str, seq: Option<u8>, sent_ms: Option<u64>) {
+    fn advance(&mut self, node: &str, key: &str, seq: Option<u8>, sent_ms: Option<u64>) {
         let Some(state) = self.senders.get_mut(node) else {
             return;
         };
@@ -433,7 +433,7 @@ impl Tables {
         if was_dead {
             self.changed.insert(node.into());
         }
-        if state.sequence.advance(seq, sent_ms) || (was_dead && !is_next) {
+        if state.sequence.advance(key, seq, sent_ms) || (was_dead && !is_next) {
             for key in self.with_devices(node) {
                 self.outdate(&key);
             }

@@ -169,6 +169,46 @@ fn lost_data_keeps_the_names_and_a_lost_birth_ends_them() {
     }
 }
 
+/// Sends data with these numbers and times, and returns the names of the last message.
+fn names_after(tables: &mut Tables, sent: &[(u64, u64)]) -> String {
+    let mut names = String::new();
+    for (seq, time) in sent {
+        names = apply(tables, "NDATA/n", *seq, &data_at(*time));
+    }
+    names
+}
+
+#[test]
+fn new_data_whose_number_falls_has_no_names() {
+    let cases: [(&[(u64, u64)], &str); 6] = [
+        (&[(10, 1010), (2, 1020)], ""),
+        (&[(200, 1010), (90, 1020), (91, 1021)], ""),
+        // A repeat hides no later fall, and is none itself.
+        (&[(9, 1009), (10, 1010), (9, 1009), (2, 1020)], ""),
+        (
+            &[(127, 1001), (254, 1002), (3, 1003), (254, 1002), (5, 1005)],
+            "a",
+        ),
+        // A swap, and a short loss around 0.
+        (&[(10, 1010), (9, 1011), (11, 1012)], "a"),
+        (&[(127, 1001), (253, 1010), (2, 1020)], "a"),
+    ];
+    for (sent, expected) in cases {
+        assert_eq!(names_after(&mut born(), sent), expected, "{sent:?}");
+    }
+}
+
+#[test]
+fn devices_that_count_for_themselves_keep_their_names_after_a_reload() {
+    let tables = &mut reload(born());
+    for count in 0..5 {
+        let time = 2000 + 2 * count;
+        assert_eq!(names_after(tables, &[(100 + count, time)]), "a");
+        let of_device = [message([(1, Varint(time + 1))]), aliased(1, 5)];
+        assert_eq!(apply(tables, "DDATA/n/d", 40 + count, &of_device), "b");
+    }
+}
+
 #[test]
 fn repeated_data_has_names_unless_a_birth_lies_between() {
     let tables = &mut born();

@@ -153,6 +153,7 @@ def test_the_tools_use_no_birth_that_has_ended(make_broker):
         "produced": [("NDATA", data(1))],
         "dead": [("NDEATH", bd_seq(0)), ("NDATA", data(2)), ("NDEATH", bd_seq(1)), ("NDATA", data(3))],
         "restarted": [("NDATA", head(seq, 10 + value) + data(value)) for seq, value in ((9, 4), (1, 5), (2, 6))],
+        "fallen": [("NDATA", head(seq, 10 + value) + data(value)) for seq, value in ((10, 8), (2, 9), (3, 10))],
         "resent": [("NDATA", historical), ("NBIRTH", head(0, 20) + birth("New")), ("NDATA", historical)],
     }
     target = make_broker("sparkplug-ended")
@@ -166,6 +167,7 @@ def test_the_tools_use_no_birth_that_has_ended(make_broker):
             for kind, payload in messages:
                 client.publish(f"spBv1.0/g/{kind}/{edge}", payload)
     names = {1: "New", 2: "Old", 3: "alias 1", 4: "Old", 5: "alias 1", 6: "alias 1"}
+    names |= {8: "Old", 9: "alias 1", 10: "alias 1"}
     for direction in ("forward", "backward"):
         assert names_in_tools(Api(target), ALL_DATA, direction=direction, limit=1) == names
     resent = Api(target).records(filter="spBv1.0/g/NDATA/resent", decode="all")
