@@ -17,6 +17,8 @@ const JSON_BYTES_MAX: usize = 256 << 10;
 const PATHS_BYTES_MAX: usize = 64 << 10;
 /// A longer array, such as a waveform, is one field.
 const ARRAY_ITEMS_MAX: usize = 64;
+/// The fields of Protobuf without a schema are listed below this path.
+const GUESSED_PATH: &str = "guessed";
 
 /// A record of a read with `all_fields`.
 #[derive(Serialize, Deserialize)]
@@ -69,7 +71,11 @@ fn fields_of(record: &Record, encoding: Encoding) -> Option<BTreeMap<String, Str
             && let Binary::Text(text) = &payload.content
             && let Ok(value) = serde_json::from_str(text)
         {
-            found.collect(None, value)?;
+            let is_guess = record
+                .decoded
+                .as_ref()
+                .is_some_and(|payload| payload.encoding.is_guess());
+            found.collect(is_guess.then_some(GUESSED_PATH), value)?;
         }
     }
     Some(found.texts)

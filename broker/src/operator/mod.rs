@@ -11,6 +11,7 @@ mod busiest_topics;
 mod change;
 mod ends;
 mod groups;
+mod numbers;
 mod produce;
 mod records;
 mod registry;

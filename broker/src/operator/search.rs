@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::api::{Excerpt, RecordPage};
+use super::api::{Excerpt, Numbers, RecordPage};
 
 /// The maximum number of payload fields that one read of records may extract.
 pub const FIELDS_MAX: usize = 16;
@@ -15,6 +15,11 @@ pub const FIELDS_MAX: usize = 16;
 pub struct Search {
     /// Only records whose value, MQTT topic, key or headers contain this text.
     pub text: Option<String>,
+    /// Only records that the MQTT client with this id has published.
+    pub publisher: Option<String>,
+    /// True if a forward read from a time takes every record from the first one of that time on, as
+    /// a Kafka consumer does. Otherwise the read skips the records with an earlier timestamp.
+    pub is_seek: bool,
     /// Only records whose payload meets this condition, such as `celsius>30 and humidity<50`.
     pub condition: Option<String>,
     /// The paths of the fields to return with each record, at most [`FIELDS_MAX`].
@@ -58,7 +63,8 @@ pub enum Encoding {
     /// following encodings, which are only its results.
     All,
     Protobuf,
-    /// Protobuf without a schema, whose fields are named by their numbers.
+    /// Protobuf without a schema, whose fields are named by their numbers. This is a guess, because
+    /// many other payloads are valid Protobuf too.
     ProtobufNumbers,
     Sparkplug,
     Avro,
@@ -119,14 +125,10 @@ pub struct Summary {
     pub numbers: Option<Numbers>,
 }
 
-/// The statistics of a numeric field.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct Numbers {
-    pub min: f64,
-    pub max: f64,
-    pub mean: f64,
-    /// The measured field's value in the record with the latest timestamp.
-    pub last: f64,
+impl Encoding {
+    pub fn is_guess(self) -> bool {
+        self == Self::ProtobufNumbers
+    }
 }
 
 impl FromStr for Encoding {

@@ -1,11 +1,34 @@
-//! Asks a node for decoded records, in the widest form that the node's version knows.
+//! Asks a node for decoded records, in the widest form that the node's version knows, and keeps a
+//! guess from passing for a payload.
 
 use hyper::StatusCode;
-use mainstem_broker::operator_api::Decoded;
+use mainstem_broker::{mqtt_api::Binary, operator_api::Decoded};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{CommandError, client::Client};
+use super::{CommandError, client::Client, output};
+
+/// On a terminal, this precedes each value that comes from Protobuf without a schema.
+const GUESS_MARK: &str = "Protobuf? ";
+
+pub(super) fn mark_as_guess(content: &Binary) -> Binary {
+    match content {
+        Binary::Text(text) => Binary::Text(format!("{GUESS_MARK}{text}")),
+        Binary::Base64(text) => Binary::Text(format!("{GUESS_MARK}base64:{text}")),
+    }
+}
+
+/// Prepares `decoded` for being printed in place of its payload. A guess is marked on a terminal,
+/// and is removed for a pipe or a file, which then get the payload's bytes.
+pub(super) fn mark_or_remove_guess(decoded: &mut Option<Decoded>) {
+    match decoded {
+        Some(guess) if guess.encoding.is_guess() && output::has_tables() => {
+            guess.json.content = mark_as_guess(&guess.json.content);
+        }
+        Some(guess) if guess.encoding.is_guess() => *decoded = None,
+        _ => {}
+    }
+}
 
 /// Returns the pair that names a decoded payload's encoding.
 pub(super) fn note(decoded: &Decoded) -> String {

@@ -4,6 +4,7 @@
 //! and is never overwritten.
 
 use std::{
+    borrow::Cow,
     collections::HashMap,
     fs::{self, File},
     io::{self, Write as _},
@@ -11,26 +12,60 @@ use std::{
     path::Path,
 };
 
+use mainstem_admin_api::user_import::naming;
 use mainstem_broker::security::PlannedUser;
 use mainstem_process::escape;
 
-use super::{CommandError, csv, input};
+use super::{CommandError, csv, input, output};
 
-fn render(users: &[PlannedUser]) -> String {
-    let generated = users.iter().filter(|user| user.generated);
-    let rows = generated.map(|user| {
-        [
-            user.name.as_str(),
-            user.password.as_deref().unwrap_or_default(),
-        ]
+/// Returns the name as a parser reads it from the file. A phone number is no formula, and has to stay
+/// the name that logs in.
+fn written_name(name: &str) -> Cow<'_, str> {
+    let is_phone_number = name.strip_prefix('+').is_some_and(|digits| {
+        !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
     });
-    let rows = [["name", "password"]].into_iter().chain(rows);
-    rows.map(|cells| csv::row(cells) + "\n").collect()
+    if is_phone_number {
+        name.into()
+    } else {
+        csv::guarded(name)
+    }
+}
+
+/// Programs read this file too, so it has a byte order mark only if a name needs one.
+fn render(users: &[PlannedUser], is_saved: bool) -> String {
+    let mut text = csv::header(&["name", "password"]) + "\n";
+    for user in users.iter().filter(|user| user.generated) {
+        let name = written_name(&user.name);
+        let password = csv::guarded(user.password.as_deref().unwrap_or_default());
+        text += &[name, password]
+            .map(|cell| csv::unguarded_cell(&cell))
+            .join(",");
+        text.push('\n');
+    }
+
+    if is_saved && !text.is_ascii() {
+        text.insert_str(0, csv::BYTE_ORDER_MARK);
+    }
+    text
+}
+
+fn warn_of_guarded_names(users: &[PlannedUser]) {
+    let guarded = users
+        .iter()
+        .filter(|user| user.generated && written_name(&user.name) != user.name)
+        .map(|user| &user.name);
+    let text = "so that a spreadsheet runs no formula, the CSV has these names behind an apostrophe \
+                or in base64, but they log in as shown here";
+    if let Some(warning) = naming(text, guarded) {
+        output::warn(&warning);
+    }
 }
 
 pub(super) fn print(users: &[PlannedUser]) -> Result<(), CommandError> {
+    warn_of_guarded_names(users);
+
     let mut stdout = io::stdout().lock();
-    let written = stdout.write_all(render(users).as_bytes());
+    let written = stdout.write_all(render(users, csv::is_saved()).as_bytes());
     written.and_then(|()| stdout.flush()).map_err(|error| {
         CommandError::rejected(format!("standard output: {error}; nothing was imported"))
     })
@@ -54,7 +89,7 @@ pub(super) fn create(path: &Path, users: &[PlannedUser]) -> Result<(), CommandEr
         .create_new(true)
         .mode(0o600)
         .open(path);
-    if let Err(error) = write_durably(file.map_err(failed)?, path, &render(users)) {
+    if let Err(error) = write_durably(file.map_err(failed)?, path, &render(users, true)) {
         // No user has these passwords, and the file would block the next attempt.
         let _ = fs::remove_file(path);
         return Err(failed(error));
@@ -62,6 +97,7 @@ pub(super) fn create(path: &Path, users: &[PlannedUser]) -> Result<(), CommandEr
 
     let path = escape::line(&path.to_string_lossy());
     eprintln!("mainstem: saved the generated passwords in {path}");
+    warn_of_guarded_names(users);
     Ok(())
 }
 
@@ -88,7 +124,7 @@ pub(super) fn restore(path: &Path, users: &mut [PlannedUser]) -> Result<(), Comm
         .iter_mut()
         .filter(|user| user.generated || user.password.is_none())
     {
-        if let Some(password) = saved.get(csv::row([&user.name]).as_str()) {
+        if let Some(password) = saved.get(csv::unguarded_cell(&written_name(&user.name)).as_str()) {
             user.password = Some(password.trim_matches('"').to_owned());
             user.generated = true;
             user.new = true;

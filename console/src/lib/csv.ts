@@ -17,20 +17,25 @@ const MARK = /^('|base64:)/;
 export type Cell = string | Binary;
 
 /** The text that a parser reads from the cell of `text`. */
-export function guarded(text: string, isFirst: boolean): string {
+export function guarded(text: string): string {
   // Spreadsheets drop a NUL, or end the cell there.
   if (MARK.test(text) || INNER_FORMULA.test(text) || text.includes("\0")) return `base64:${base64Of(text)}`;
-  // Where the separator is a semicolon, the rest of the row joins the first cell, which is then no number.
-  if (NUMBER.test(text) && !isFirst) return text;
-  return FORMULA.test(text) ? `'${text}` : text;
+  return FORMULA.test(text) && !NUMBER.test(text) ? `'${text}` : text;
 }
 
-function cell(value: Cell, index: number): string {
-  const content = typeof value === "string" ? { text: value } : value;
-  const text = "text" in content ? guarded(content.text, index === 0) : `base64:${content.base64}`;
-  return NUMBER.test(text) ? text : `"${text.replaceAll('"', '""')}"`;
+function textOf(cell: Cell): string {
+  if (typeof cell === "string") return guarded(cell);
+  return "text" in cell ? guarded(cell.text) : `base64:${cell.base64}`;
 }
 
-export const csv = (rows: Cell[][]) => rows.map((row) => `${row.map(cell).join(",")}\n`).join("");
+const quoted = (text: string) => (NUMBER.test(text) ? text : `"${text.replaceAll('"', '""')}"`);
 
-export const saveCsv = (name: string, rows: Cell[][]) => download(name, { text: BYTE_ORDER_MARK + csv(rows) });
+/** A parser reads exactly these texts, so none may be a formula. */
+export const unguardedCsv = (rows: string[][]) => rows.map((row) => `${row.map(quoted).join(",")}\n`).join("");
+
+export const csv = (rows: Cell[][]) => unguardedCsv(rows.map((row) => row.map(textOf)));
+
+/** Programs read these files too, so one has a byte order mark only if its text needs it. */
+export function saveCsv(name: string, text: string): void {
+  download(name, { text: /\P{ASCII}/u.test(text) ? BYTE_ORDER_MARK + text : text });
+}

@@ -27,6 +27,35 @@ export const ENCODINGS = {
   framed_json: "JSON",
 };
 
+type Decoded = LogRecord["decoded"] | null;
+
+export const isGuess = (decoded: Decoded) => decoded?.encoding === "protobuf_numbers";
+
+/** Precedes whatever comes from Protobuf without a schema. */
+export function GuessMark() {
+  return (
+    <span class="faint" title="No schema fits, so this is a guess.">
+      {ENCODINGS.protobuf_numbers}{" "}
+    </span>
+  );
+}
+
+interface PayloadLineProps {
+  content: Parameters<typeof Bytes>[0]["of"];
+  decoded: Decoded;
+  max?: number;
+}
+
+/** A payload on one line, as JSON if the node has decoded it. */
+export function PayloadLine({ content, decoded, max }: PayloadLineProps) {
+  return (
+    <>
+      {isGuess(decoded) && <GuessMark />}
+      <Bytes of={decoded?.json ?? content} max={max} />
+    </>
+  );
+}
+
 interface PayloadProps {
   content: Binary;
   /** The size of the whole, if `content` may be only its start. */
@@ -87,7 +116,7 @@ export function Payload({ content, bytes: wholeBytes, decoded, file, whole }: Pa
       <p class="part-foot">
         <span>
           {shown < total && `Cut: the first ${size(shown)} of ${size(total)}.`}
-          {format === "json" && decoded?.encoding === "protobuf_numbers" && "No schema fits, so types are guessed."}
+          {format === "json" && isGuess(decoded) && "No schema fits, so this is a guess. Hex shows the bytes."}
           {isUnformatted && `Not formatted: this JSON has over ${DEPTH_MAX} levels or ${count(LINES_MAX)} lines.`}
         </span>
         <button type="button" class="link" onClick={save}>

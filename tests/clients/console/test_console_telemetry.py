@@ -33,7 +33,7 @@ def publish(broker, topic, payload):
 def saved(console, button):
     with console.page.expect_download() as download:
         console.press(button, console.dialog)
-    return Path(download.value.path()).read_text()
+    return Path(download.value.path()).read_text("utf-8-sig")
 
 
 @pytest.mark.parametrize("count", [20_000, MILLION])

@@ -69,6 +69,15 @@ fn registry_form(schema: &Schema, form: Form) -> Form {
     }
 }
 
+/// Reads a payload as Protobuf without a schema, unless other encodings fit it.
+fn guess(bare: &[u8]) -> Option<(Encoding, Value)> {
+    let value = decode_by_numbers(bare)?;
+    if payload::is_ambiguous(bare) {
+        return None;
+    }
+    Some((Encoding::ProtobufNumbers, value))
+}
+
 fn differ(mut values: impl Iterator<Item = Value>) -> bool {
     let first = values.next();
     values.any(|value| Some(value) != first)
@@ -181,7 +190,7 @@ impl Decoder {
             .or_else(by_version)
             .or_else(|| stored.framed_json())
             .or_else(|| payload::decode(bare, Encoding::Auto))
-            .or_else(|| Some((Encoding::ProtobufNumbers, decode_by_numbers(bare)?)))
+            .or_else(|| guess(bare))
     }
 
     /// Returns the id to look up in the registry before the value is decoded, if there is one.

@@ -66,8 +66,17 @@ impl<'a> Fields<'a> {
         })
     }
 
+    pub(super) fn is_guess(&self) -> bool {
+        self.encoding.is_guess()
+    }
+
     /// Returns the value at `path`. A whole `Struct` or union looks as it does in the shown payload.
     pub(super) fn get(&self, path: &str) -> Option<&Value> {
+        // A guess never stands for the whole payload.
+        if path == "." && self.is_guess() {
+            return None;
+        }
+
         let first = payload::field(&self.unnamed, path);
         if first.is_some_and(is_scalar) {
             return first;

@@ -10,7 +10,7 @@ use super::{
     payload,
     view::{Viewer, decoded, excerpt},
 };
-use crate::operator::api::{Encoding, Grouping, Numbers, Summary};
+use crate::operator::api::{Encoding, Figure, Grouping, Numbers, Summary};
 
 /// The maximum bytes that a summary of records keeps of the latest value, and of a record key that
 /// serves as the summary's name.
@@ -49,10 +49,11 @@ impl Tally {
             Some(step_ms) => record.timestamp.0 - record.timestamp.0.checked_rem(step_ms)?,
             None => 0,
         };
-        let number = match &grouping.field {
+        let measured = match &grouping.field {
             Some(path) => {
                 let fields = viewer.fields(record, is_mqtt)?;
-                Some(payload::number(fields.get(path)?)?.as_f64()?)
+                let value = Figure::of(&payload::number(fields.get(path)?)?)?;
+                Some(Numbers::of(value, fields.is_guess()))
             }
             None => None,
         };
@@ -75,7 +76,7 @@ impl Tally {
             None => self.0.entry(name.clone()).or_default(),
         };
         let group = steps.entry(time_ms).or_default();
-        group.add(viewer, record, is_mqtt, number);
+        group.add(viewer, record, is_mqtt, measured);
         (group.count == 1).then_some(name.len())
     }
 
@@ -124,7 +125,7 @@ impl Group {
         viewer: &Viewer,
         record: &RecordView<'_>,
         is_mqtt: bool,
-        number: Option<f64>,
+        measured: Option<Numbers>,
     ) {
         self.count += 1;
         let is_last = self.count == 1 || record.timestamp.0 >= self.last_ms;
@@ -132,23 +133,12 @@ impl Group {
             self.last_ms = record.timestamp.0;
         }
 
-        if let Some(number) = number {
-            let share = 1.0 / self.count as f64;
-            let old = self.numbers;
-            let min = old.map_or(number, |old| old.min.min(number));
-            let max = old.map_or(number, |old| old.max.max(number));
-            // The mean is updated incrementally, because a sum could overflow and JSON has no
-            // infinity.
-            let mean = old.map_or(number, |old| old.mean * (1.0 - share) + number * share);
-            self.numbers = Some(Numbers {
-                min,
-                max,
-                mean: mean.clamp(min, max),
-                last: match old {
-                    Some(old) if !is_last => old.last,
-                    _ => number,
-                },
-            });
+        if let Some(measured) = measured {
+            let numbers = self.numbers.get_or_insert(measured);
+            numbers.merge(&measured, 1.0 / self.count as f64);
+            if is_last {
+                numbers.last = measured.last;
+            }
         } else if is_last {
             let value = record.value.unwrap_or_default();
             // One extra byte lets `excerpt` see that the value is truncated.

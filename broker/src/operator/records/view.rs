@@ -13,7 +13,8 @@ use super::{
     decoder::{Decoder, Stored},
     fields::{self, Fields},
     payload,
-    probe::{Probe, contains},
+    probe::Probe,
+    text::{contains, contains_escaped, is_json_text},
 };
 use crate::operator::api::{Decoded, Encoding, Excerpt, HEADERS_MAX, KafkaView, Record};
 
@@ -169,6 +170,27 @@ impl Viewer {
         has(record.value)
             || (self.has_kafka && (has(record.key) || in_headers()))
             || (self.mqtt_name(record, is_mqtt, name) && name.contains(text))
+            || self.has_decoded_text(record, is_mqtt, text)
+    }
+
+    /// Whether the payload contains `text` as a reader sees it: JSON without its escapes, and a
+    /// binary encoding as JSON. A guess at Protobuf is not searched.
+    fn has_decoded_text(&self, record: &RecordView<'_>, is_mqtt: bool, text: &str) -> bool {
+        let Some(stored) = self.stored(record, is_mqtt) else {
+            return false;
+        };
+        let bare = stored.bare();
+        if is_json_text(bare) {
+            return contains_escaped(bare, text);
+        }
+
+        match self.decoder.decode(stored) {
+            None | Some((Encoding::Json | Encoding::ProtobufNumbers, _)) => false,
+            Some((_, value)) => {
+                let json = value.to_string();
+                json.contains(text) || contains_escaped(json.as_bytes(), text)
+            }
+        }
     }
 
     /// Returns the decoded payload, if the read requests it.
@@ -183,8 +205,8 @@ impl Viewer {
         Some(shown)
     }
 
-    /// Returns the fields that the read extracts.
-    fn extracted(&self, record: &RecordView<'_>, is_mqtt: bool) -> Vec<Option<Excerpt>> {
+    /// Returns the fields that the read extracts, and whether their values are guessed.
+    fn extracted(&self, record: &RecordView<'_>, is_mqtt: bool) -> (Vec<Option<Excerpt>>, bool) {
         let paths = &self.probe.fields;
         let found = if paths.is_empty() {
             None
@@ -195,7 +217,11 @@ impl Viewer {
             let text = payload::text(found.as_ref()?.get(path)?);
             Some(excerpt(text.as_bytes(), self.bytes_max))
         });
-        excerpts.collect()
+        let excerpts = Vec::from_iter(excerpts);
+
+        let is_guess = found.as_ref().is_some_and(Fields::is_guess);
+        let is_guessed = is_guess && excerpts.iter().any(Option::is_some);
+        (excerpts, is_guessed)
     }
 
     pub(super) fn show(&self, record: &RecordView<'_>, is_mqtt: bool) -> SizedRecord {
@@ -230,7 +256,7 @@ impl Viewer {
         }
 
         let decoded = self.decoded(record, is_mqtt);
-        let fields = self.extracted(record, is_mqtt);
+        let (fields, fields_guessed) = self.extracted(record, is_mqtt);
         let added = fields
             .iter()
             .flatten()
@@ -251,6 +277,7 @@ impl Viewer {
             mqtt: is_named.then(|| Lens::view(record, is_mqtt, &name)),
             decoded,
             fields,
+            fields_guessed,
         };
         SizedRecord { record, bytes }
     }

@@ -9,9 +9,9 @@ use clap::{Args, Subcommand};
 use hyper::StatusCode;
 use mainstem_admin_api::mqtt::{
     payloads::WithDecoded,
-    requests::{OfTopic, RetainedQuery},
+    requests::{DeleteMatching, OfTopic},
 };
-use mainstem_broker::mqtt_api::{Message, Retained};
+use mainstem_broker::mqtt_api::{Message, Retained, RetainedDeletion};
 use mainstem_process::escape;
 use serde_json::json;
 
@@ -38,6 +38,9 @@ struct TopicSelection {
     /// Only those that this topic filter matches [default: #, which omits topics that start with $].
     #[arg(long)]
     filter: Option<String>,
+    /// Only those whose topic contains this, in any case.
+    #[arg(long, value_name = "TEXT")]
+    search: Option<String>,
     #[command(flatten)]
     page: PageArguments,
 }
@@ -57,14 +60,21 @@ enum RetainedAction {
         #[arg(long, conflicts_with = "raw")]
         decode: bool,
     },
-    /// Delete one retained message, by an empty retained publish that subscribers get too.
+    /// Delete one retained message, or all that a filter matches.
+    ///
+    /// Each is deleted by an empty retained publish that subscribers get too.
     ///
     /// A Sparkplug certificate is deleted without a publish, and needs Write on its birth's topic.
     ///
     /// Needs Write on its topic. Fails if there is no such message.
     Delete {
         /// The topic name.
-        topic: String,
+        #[arg(required_unless_present = "filter", conflicts_with = "filter")]
+        topic: Option<String>,
+        /// Count the messages that this topic filter matches and that you may delete, and then
+        /// delete those. A message that is published after the count stays.
+        #[arg(long)]
+        filter: Option<String>,
         #[command(flatten)]
         confirmation: Confirmation,
     },
@@ -146,8 +156,12 @@ fn show(topic: &str, is_raw: bool, options: &ConnectionOptions) -> Result<ExitCo
 
 fn show_decoded(topic: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
     let query = json!({ "topic": topic, "decode": "true" });
-    let found: WithDecoded<Message> =
+    let mut found: WithDecoded<Message> =
         Client::new(options)?.look_up("/mqtt/retained/show", &query)?;
+    if !options.json {
+        decoding::mark_or_remove_guess(&mut found.decoded);
+    }
+
     output::show(options, &found, |found| {
         let mut message = found.item.clone();
         if let Some(decoded) = &found.decoded {
@@ -188,17 +202,83 @@ fn delete(
     })
 }
 
+fn delete_matching(
+    filter: &str,
+    confirmation: &Confirmation,
+    options: &ConnectionOptions,
+) -> Result<ExitCode, CommandError> {
+    let client = Client::new(options)?;
+    let request = |plan: Option<String>| -> Result<RetainedDeletion, CommandError> {
+        let body = DeleteMatching {
+            filter: filter.to_owned(),
+            dry_run: plan.is_none(),
+            plan,
+        };
+        client.post("/api/v1/mqtt/retained/delete-matching", &body)
+    };
+    let messages = |count| output::counted(count, "retained message");
+    let filter = escape::value(filter);
+
+    let counted = request(None)?;
+    if counted.messages == 0 {
+        let reason = match counted.denied {
+            0 => format!("no retained message matches {filter}"),
+            denied => format!("you may not delete the {} of {filter}", messages(denied)),
+        };
+        return Err(CommandError::rejected(reason));
+    }
+    if confirmation.is_needed() {
+        let examples: Vec<_> = counted
+            .examples
+            .iter()
+            .map(|topic| escape::value(topic))
+            .collect();
+        confirm::ask(&format!(
+            "This deletes {} of {filter}, starting with {}.",
+            messages(counted.messages),
+            examples.join(", ")
+        ))?;
+    }
+
+    let mut total = RetainedDeletion::default();
+    let mut plan = counted.plan;
+    while plan.is_some() {
+        let part = request(plan)?;
+        total.messages += part.messages;
+        total.denied += part.denied;
+        plan = part.plan;
+    }
+
+    if total.denied > 0 {
+        output::warn(&format!(
+            "kept {} that you may not delete",
+            messages(total.denied)
+        ));
+    }
+    output::show(options, &total, |total| {
+        let deleted = format!("deleted {} of {filter}", messages(total.messages));
+        if total.messages < counted.messages {
+            vec![format!(
+                "{deleted}; the rest of the {} counted had changed",
+                counted.messages
+            )]
+        } else {
+            vec![deleted]
+        }
+    })
+}
+
 // === impl TopicSelection ===
 
 impl TopicSelection {
     fn list(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let client = Client::new(options)?;
         let fetch = |(limit, cursor)| {
-            let query = RetainedQuery {
-                filter: self.filter.clone(),
-                limit,
-                cursor,
-            };
+            let mut query = json!({ "filter": self.filter, "limit": limit, "cursor": cursor });
+            // An older node rejects the key, even without a value.
+            if let Some(search) = &self.search {
+                query["search"] = json!(search);
+            }
             client.look_up("/mqtt/retained", &query)
         };
         self.page.list(options, fetch, line)
@@ -232,8 +312,12 @@ impl RetainedArguments {
             RetainedAction::Show { topic, raw, .. } => show(topic, *raw, options),
             RetainedAction::Delete {
                 topic,
+                filter,
                 confirmation,
-            } => delete(topic, confirmation, options),
+            } => match filter {
+                Some(filter) => delete_matching(filter, confirmation, options),
+                None => delete(topic.as_deref().unwrap_or_default(), confirmation, options),
+            },
         }
     }
 }

@@ -3,12 +3,15 @@
 use std::collections::BTreeSet;
 
 use mainstem_admin_api::all_fields::FlatRecord;
+use mainstem_broker::mqtt_api::Binary;
 use mainstem_process::escape;
 
-use crate::remote_command::{csv, output};
+use crate::remote_command::output;
 
 /// The columns before the fields. The column `value` follows the fields.
 pub(super) const COLUMNS: [&str; 6] = ["time", "topic", "partition", "offset", "mqtt_topic", "key"];
+/// The last column, if a named field may be guessed. It says whether a record's fields are.
+pub(super) const GUESSED: &str = "guessed";
 
 pub(super) enum FieldColumns<'a> {
     /// The paths of `--fields`, and the indexes of the paths that a record has had.
@@ -24,24 +27,46 @@ pub(super) enum FieldColumns<'a> {
     },
 }
 
+fn is_reserved(name: &str) -> bool {
+    COLUMNS.contains(&name) || name == "value" || name == GUESSED
+}
+
+/// Puts `field.` before each path that would otherwise repeat a heading.
+fn distinct_headings<'a>(paths: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+    let mut headings = Vec::new();
+    for path in paths {
+        let mut heading = path.clone();
+        if is_reserved(path.trim_start_matches("field.")) {
+            heading.insert_str(0, "field.");
+        }
+        while headings.contains(&heading) {
+            heading.insert_str(0, "field.");
+        }
+        headings.push(heading);
+    }
+    headings
+}
+
 impl FieldColumns<'_> {
     pub(super) fn headings(&self) -> Vec<String> {
-        let distinct = |path: &String| {
-            let bare = path.trim_start_matches("field.");
-            if COLUMNS.contains(&bare) || bare == "value" {
-                format!("field.{path}")
-            } else {
-                path.clone()
-            }
-        };
         match self {
-            Self::Named { paths, .. } => paths.to_vec(),
-            Self::All { paths, .. } => paths.iter().flatten().map(distinct).collect(),
+            Self::Named { paths, .. } => distinct_headings(*paths),
+            Self::All { paths, .. } => distinct_headings(paths.iter().flatten()),
         }
     }
 
+    /// Whether a named path begins with a number, as those of Protobuf without a schema do. Among
+    /// all fields, the node marks a guess in its path.
+    pub(super) fn may_be_guessed(&self) -> bool {
+        let is_numbered = |path: &String| {
+            let first = path.split('.').next().unwrap_or_default();
+            first.trim().parse::<u32>().is_ok_and(|number| number > 0)
+        };
+        matches!(self, Self::Named { paths, .. } if paths.iter().any(is_numbered))
+    }
+
     /// Returns a record's cell for each heading, and notes the missing fields for [`Self::warn`].
-    pub(super) fn cells(&mut self, found: &FlatRecord) -> Vec<String> {
+    pub(super) fn cells(&mut self, found: &FlatRecord) -> Vec<Option<Binary>> {
         match self {
             Self::Named { seen, .. } => {
                 let cells = found
@@ -50,11 +75,11 @@ impl FieldColumns<'_> {
                     .iter()
                     .enumerate()
                     .map(|(index, field)| {
-                        let text = csv::text(&field.as_ref()?.content);
+                        let content = field.as_ref()?.content.clone();
                         seen.insert(index);
-                        Some(text)
+                        Some(content)
                     });
-                cells.map(Option::unwrap_or_default).collect()
+                cells.collect()
             }
             Self::All { paths, incomplete } => {
                 let fields = found.all_fields.as_ref();
@@ -66,8 +91,8 @@ impl FieldColumns<'_> {
                 let cells = paths
                     .iter()
                     .flatten()
-                    .map(|path| fields?.get(path).cloned());
-                cells.map(Option::unwrap_or_default).collect()
+                    .map(|path| fields?.get(path).cloned().map(Binary::Text));
+                cells.collect()
             }
         }
     }

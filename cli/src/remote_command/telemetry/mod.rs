@@ -3,6 +3,7 @@
 
 mod columns;
 mod condition;
+mod lines;
 mod plot;
 mod search;
 mod tree;
@@ -39,7 +40,8 @@ struct Source {
 #[derive(Debug, Args)]
 struct Reading {
     /// The first record: earliest, an offset, an age (90s, 1h30m, 7d), a time (local unless it has a
-    /// zone), a date in UTC, or @MILLISECONDS since the Unix epoch.
+    /// zone), a date in UTC, or @MILLISECONDS since the Unix epoch. A time skips the records whose
+    /// timestamp is earlier.
     #[arg(long, value_name = "PLACE", default_value = "earliest", value_parser = origin::parse)]
     from: Origin,
     /// End before this offset, age, time or date, written as for --from. A time selects records by

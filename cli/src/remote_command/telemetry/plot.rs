@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::ControlFlow, process::ExitCode};
 
 use clap::Args;
-use mainstem_broker::operator_api::Summary;
+use mainstem_broker::operator_api::{Figure, Numbers, Summary};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -16,6 +16,8 @@ use crate::remote_command::{
 const BAR_WIDTH: usize = 30;
 /// The length to which a narrow terminal may shorten that bar.
 const BAR_WIDTH_MIN: usize = 8;
+/// The fewest decimals of a mean beside a bar.
+const MEAN_DECIMALS_MIN: usize = 3;
 const SECOND_MS: i64 = 1_000;
 const MINUTE_MS: i64 = 60 * SECOND_MS;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
@@ -56,13 +58,23 @@ pub(crate) struct PlotArguments {
     csv: bool,
 }
 
-#[derive(Clone, Copy, Serialize)]
+#[derive(Clone, Copy)]
+struct Step {
+    count: u64,
+    numbers: Numbers,
+}
+
+/// A step as it is printed.
+#[derive(Serialize)]
 struct Point {
     time_ms: i64,
     count: u64,
-    min: f64,
-    mean: f64,
-    max: f64,
+    min: Figure,
+    mean: Figure,
+    max: Figure,
+    /// True if a value comes from Protobuf without a schema.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    guessed: bool,
 }
 
 /// A time series whose step is multiplied whenever there are too many points. Steps begin at
@@ -71,26 +83,61 @@ struct Series {
     step_ms: i64,
     /// Whether the plot is for a person. Scripts get steps that are powers of two.
     is_round: bool,
-    points: BTreeMap<i64, Point>,
+    /// The steps that have values, by their start.
+    steps: BTreeMap<i64, Step>,
+}
+
+impl Point {
+    fn of(time_ms: i64, Step { count, numbers }: Step) -> Self {
+        let mean = if numbers.min == numbers.max {
+            numbers.min
+        } else {
+            Figure::Double(numbers.mean)
+        };
+        Self {
+            time_ms,
+            count,
+            min: numbers.min,
+            mean,
+            max: numbers.max,
+            guessed: numbers.guessed,
+        }
+    }
+
+    /// Formats the figures beside a bar. The mean has at least as many decimals as the values.
+    fn figures(&self) -> String {
+        let (min, max) = (self.min.to_string(), self.max.to_string());
+        let decimals_of = |text: &str| text.split_once('.').map_or(0, |(_, rest)| rest.len());
+        let decimals = MEAN_DECIMALS_MIN
+            .max(decimals_of(&min))
+            .max(decimals_of(&max));
+        let mean = match self.mean {
+            Figure::Double(mean) if !self.mean.is_approximate() => format!("{mean:.decimals$}"),
+            large => large.to_string(),
+        };
+
+        let mark = if self.guessed { " guessed=true" } else { "" };
+        format!("mean={mean} min={min} max={max} count={}{mark}", self.count)
+    }
 }
 
 impl Series {
-    fn add(&mut self, point: Point) {
-        let time_ms = point.time_ms - point.time_ms % self.step_ms;
-        let merge = |old: &mut Point| {
-            old.count += point.count;
-            let share = point.count as f64 / old.count as f64;
-            old.mean = old.mean * (1.0 - share) + point.mean * share;
-            (old.min, old.max) = (old.min.min(point.min), old.max.max(point.max));
+    fn add(&mut self, time_ms: i64, step: Step) {
+        let merge = |old: &mut Step| {
+            old.count += step.count;
+            let share = step.count as f64 / old.count as f64;
+            old.numbers.merge(&step.numbers, share);
         };
-        let entry = self.points.entry(time_ms).and_modify(merge);
-        entry.or_insert(Point { time_ms, ..point });
+        self.steps
+            .entry(time_ms - time_ms % self.step_ms)
+            .and_modify(merge)
+            .or_insert(step);
     }
 
     /// Lengthens the step until at most `points_max` points remain. `points_max` must be at least 2,
     /// which a step of 2^62 ms or more reaches for any timestamps.
     fn coarsen(&mut self, points_max: usize) {
-        while self.points.len() > points_max {
+        while self.steps.len() > points_max {
             let next = if self.is_round {
                 ROUND_STEPS_MS
                     .into_iter()
@@ -99,8 +146,8 @@ impl Series {
                 None
             };
             self.step_ms = next.unwrap_or_else(|| self.step_ms.saturating_mul(2));
-            for point in std::mem::take(&mut self.points).into_values() {
-                self.add(point);
+            for (time_ms, step) in std::mem::take(&mut self.steps) {
+                self.add(time_ms, step);
             }
         }
     }
@@ -137,7 +184,7 @@ impl PlotArguments {
         let mut series = Series {
             step_ms: 1,
             is_round: output::has_tables() && !options.json && !self.csv,
-            points: BTreeMap::new(),
+            steps: BTreeMap::new(),
         };
         let each =
             |summaries: Vec<Summary>, query: &mut Value| -> Result<ControlFlow<()>, CommandError> {
@@ -149,16 +196,7 @@ impl PlotArguments {
                 } in summaries
                 {
                     if let Some(numbers) = numbers {
-                        let min = numbers.min;
-                        let mean = numbers.mean;
-                        let max = numbers.max;
-                        series.add(Point {
-                            time_ms,
-                            count,
-                            min,
-                            mean,
-                            max,
-                        });
+                        series.add(time_ms, Step { count, numbers });
                     }
                 }
 
@@ -168,7 +206,11 @@ impl PlotArguments {
             };
         let read = self.reading.pages(&client, SUMMARY_PATH, query, each);
 
-        let points: Vec<_> = series.points.values().copied().collect();
+        let points: Vec<_> = series
+            .steps
+            .iter()
+            .map(|(time_ms, step)| Point::of(*time_ms, *step))
+            .collect();
         if points.is_empty() && read.is_ok() {
             eprintln!("mainstem: no record has a number there; check --field and --from");
         }
@@ -184,7 +226,18 @@ impl PlotArguments {
         if !self.csv {
             return bars(series, points);
         }
-        let header = csv::row(["time", "count", "min", "mean", "max"]);
+
+        let header = if points.iter().any(|point| point.guessed) {
+            csv::header(&[
+                "time",
+                "count",
+                "guessed_min",
+                "guessed_mean",
+                "guessed_max",
+            ])
+        } else {
+            csv::header(&["time", "count", "min", "mean", "max"])
+        };
         let rows = points.iter().map(|point| {
             let time = listing::time(Some(point.time_ms));
             format!(
@@ -198,36 +251,29 @@ impl PlotArguments {
 
 /// Renders one line for each point, with a bar for the point's mean.
 fn bars(series: &Series, points: &[Point]) -> Vec<String> {
-    let figures = |point: &Point| {
-        format!(
-            "mean={:.3} min={} max={} count={}",
-            point.mean, point.min, point.max, point.count
-        )
-    };
-
     let mut width = BAR_WIDTH;
     if series.is_round {
         // Two blanks surround the bar.
         let text_width =
-            |point: &Point| series.label(point.time_ms).len() + 2 + figures(point).len();
+            |point: &Point| series.label(point.time_ms).len() + 2 + point.figures().len();
         let widest = points.iter().map(text_width).max().unwrap_or(0);
         width = output::width()
             .saturating_sub(widest)
             .clamp(BAR_WIDTH_MIN, BAR_WIDTH);
     }
 
-    let means = || points.iter().map(|point| point.mean);
+    let means = || points.iter().map(|point| point.mean.to_f64());
     let low = means().fold(f64::MAX, f64::min);
     let high = means().fold(f64::MIN, f64::max);
     let line = |point: &Point| {
         let share = if high > low {
-            (point.mean - low) / (high - low)
+            (point.mean.to_f64() - low) / (high - low)
         } else {
             1.0
         };
         let bar = "#".repeat(1 + (share.clamp(0.0, 1.0) * (width - 1) as f64) as usize);
         let time = series.label(point.time_ms);
-        format!("{time} {bar:<width$} {}", figures(point))
+        format!("{time} {bar:<width$} {}", point.figures())
     };
     points.iter().map(line).collect()
 }

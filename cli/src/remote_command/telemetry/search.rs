@@ -4,16 +4,16 @@ use std::{collections::BTreeSet, io::Write, ops::ControlFlow, process::ExitCode}
 
 use clap::Args;
 use mainstem_admin_api::all_fields::{ALL_FIELDS_MAX, FlatRecord};
-use mainstem_broker::operator_api::{Excerpt, RECORDS_PAGE_MAX, Record};
-use mainstem_process::escape;
+use mainstem_broker::operator_api::RECORDS_PAGE_MAX;
 use serde_json::{Value, json};
 
 use super::{
     Reading, Source,
-    columns::{COLUMNS, FieldColumns},
+    columns::FieldColumns,
+    lines::{Layout, LineFormat},
 };
 use crate::remote_command::{
-    CommandError, client::Client, csv, listing, options::ConnectionOptions, output, readable, table,
+    CommandError, client::Client, listing, options::ConnectionOptions, output, readable, table,
 };
 
 #[derive(Debug, Args)]
@@ -32,55 +32,10 @@ pub(crate) struct SearchArguments {
     /// Stop after this many records.
     #[arg(long, short = 'n', value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Print CSV with a header. Text that a spreadsheet would take for a formula gets an apostrophe.
+    /// Print CSV with a header. Text that a spreadsheet would take for a formula gets an apostrophe
+    /// in front, or is written as `base64:…`, as binary values are.
     #[arg(long)]
     csv: bool,
-}
-
-/// Returns a record's cells: the [`COLUMNS`], the requested fields and the payload.
-fn cells(record: &Record, fields: Vec<String>) -> Vec<String> {
-    let text = |part: Option<&Excerpt>| {
-        part.map_or_else(String::new, |excerpt| csv::text(&excerpt.content))
-    };
-    let mut cells = vec![
-        listing::time(Some(record.timestamp_ms).filter(|ms| *ms >= 0)),
-        record.topic.clone(),
-        record.partition.to_string(),
-        record.offset.to_string(),
-        record
-            .mqtt
-            .as_ref()
-            .map_or_else(String::new, |mqtt| mqtt.topic.clone()),
-        text(record.kafka.as_ref().and_then(|kafka| kafka.key.as_ref())),
-    ];
-    cells.extend(fields);
-    let decoded = record.decoded.as_ref().map(|payload| &payload.json);
-    cells.push(text(decoded.or(record.value.as_ref())));
-    cells
-}
-
-/// Formats a record's cells as pairs for a terminal's table. The requested fields and the payload
-/// come first, because a table that is too wide loses its last columns.
-fn terminal_line(names: &[&str], cells: &[String]) -> String {
-    let fields = COLUMNS.len()..names.len() - 1;
-    let mut pairs = Vec::new();
-    for (index, (name, cell)) in names.iter().zip(cells).enumerate() {
-        let is_field = fields.contains(&index);
-        let rank = match *name {
-            _ if is_field => 1,
-            "time" => 0,
-            "mqtt_topic" => 2,
-            "value" => 3,
-            _ => 4,
-        };
-        // A table needs distinct names.
-        let is_taken = is_field && (COLUMNS.contains(name) || *name == "value");
-        let prefix = if is_taken { "field." } else { "" };
-        pairs.push((rank, format!("{prefix}{name}={}", escape::value(cell))));
-    }
-    pairs.sort_by_key(|(rank, _)| *rank);
-    let pairs: Vec<_> = pairs.into_iter().map(|(_, pair)| pair).collect();
-    pairs.join(" ")
 }
 
 impl SearchArguments {
@@ -171,39 +126,28 @@ impl SearchArguments {
         mut columns: FieldColumns<'_>,
         out: &mut dyn Write,
     ) -> Result<(), CommandError> {
-        let headings = columns.headings();
-        let fields = headings.iter().map(String::as_str);
-        let names: Vec<&str> = COLUMNS.into_iter().chain(fields).chain(["value"]).collect();
-
-        let is_terminal = output::has_tables();
-        let shown = |row: String| if is_terminal { escape::line(&row) } else { row };
-        let mut line = |found: &FlatRecord| -> Result<String, CommandError> {
-            let fields = columns.cells(found);
-            if options.json {
-                return listing::json(found);
+        let layout = if self.csv {
+            Layout::Csv {
+                is_decoded: self.reading.decode.is_some(),
             }
-            let cells = cells(&found.record, fields);
-            Ok(if self.csv {
-                shown(csv::row(cells))
-            } else if is_terminal {
-                terminal_line(&names, &cells)
-            } else {
-                let pair =
-                    |(name, cell): (&&str, String)| format!("{name}={}", escape::value(&cell));
-                let pairs: Vec<_> = names.iter().zip(cells).map(pair).collect();
-                pairs.join(" ")
-            })
+        } else if options.json {
+            Layout::Json
+        } else if output::has_tables() {
+            Layout::Table
+        } else {
+            Layout::Pairs
         };
+        let format = LineFormat::new(layout, &columns);
 
         let mut printed = 0;
-        let mut header = self.csv.then(|| shown(csv::row(&names)));
+        let mut header = format.header();
         self.read(client, query, &mut |records| {
             let mut lines = records
-                .iter()
-                .map(&mut line)
+                .into_iter()
+                .map(|found| format.line(columns.cells(&found), found))
                 .collect::<Result<Vec<_>, _>>()?;
             printed += lines.len();
-            if is_terminal && !options.json && !self.csv {
+            if layout == Layout::Table {
                 // Each page is a separate table, so that a match appears as soon as the node finds
                 // the match.
                 lines = table::lay_out(&lines, output::width(), readable::without_unit);

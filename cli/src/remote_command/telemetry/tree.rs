@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{Reading, SUMMARY_PATH};
 use crate::remote_command::{
-    CommandError, client::Client, listing, options::ConnectionOptions, output,
+    CommandError, client::Client, decoding, listing, options::ConnectionOptions, output,
 };
 
 /// The memory limit for collected topics. The command stops at the page that exceeds the limit.
@@ -73,7 +73,13 @@ impl TreeArguments {
             };
         let read = self.reading.pages(&client, SUMMARY_PATH, query, each);
 
-        let topics: Vec<_> = topics.into_values().collect();
+        let mut topics: Vec<_> = topics.into_values().collect();
+        if !options.json {
+            for topic in &mut topics {
+                decoding::mark_or_remove_guess(&mut topic.decoded);
+            }
+        }
+
         if topics.is_empty() && read.is_ok() {
             eprintln!("mainstem: no stored message matches; try `mainstem mqtt publish`");
         }

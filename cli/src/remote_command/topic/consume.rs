@@ -43,7 +43,8 @@ pub(crate) struct ConsumeArguments {
     partition: Option<i32>,
     /// The first record: earliest, latest, an offset, an age (90s, 1h30m, 7d), a time (local unless it
     /// has a zone), a date in UTC, or @MILLISECONDS since the Unix epoch. `latest` implies --follow,
-    /// and -N is --last N.
+    /// and -N is --last N. As in Kafka, a time is the position of the first record of that time, so
+    /// older records may follow; `topic search` and a time in --to select by timestamp.
     #[arg(long, value_name = "PLACE", default_value = "earliest", value_parser = last::parse_begin)]
     #[arg(allow_negative_numbers = true)]
     from: Begin,
@@ -274,29 +275,64 @@ impl ConsumeArguments {
         query["limit"] = json!(limit.to_string());
         query["bytes_max"] = json!(format.bytes_max().map(|bytes| bytes.to_string()));
 
-        let path = "/api/v1/records";
-        let mut page: RecordPage = match (&self.decode, format) {
-            (Some(encoding), _) => decoding::look_up(client, path, &query, encoding)?,
-            (None, Format::Readable { .. }) => {
-                match decoding::look_up(client, path, &query, "auto") {
-                    // An older node cannot decode, and rejects the parameter.
-                    Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => {
-                        client.look_up(path, &query)?
-                    }
-                    page => page?,
-                }
-            }
-            (None, _) => client.look_up(path, &query)?,
-        };
+        let mut page = self.seek_or_read(client, &query, format)?;
+        if matches!(format, Format::Json) {
+            return Ok(page);
+        }
 
-        if matches!(format, Format::Details | Format::Values(_)) {
-            for record in &mut page.items {
-                if let Some(decoded) = record.decoded.take() {
-                    record.value = Some(decoded.json);
-                }
+        for record in &mut page.items {
+            decoding::mark_or_remove_guess(&mut record.decoded);
+            if matches!(format, Format::Details | Format::Values(_))
+                && let Some(decoded) = record.decoded.take()
+            {
+                record.value = Some(decoded.json);
             }
         }
         Ok(page)
+    }
+
+    /// Requests a page. A time in `--from` is a position, unless `--to` is a time too.
+    fn seek_or_read(
+        &self,
+        client: &Client,
+        query: &Value,
+        format: &Format<'_>,
+    ) -> Result<RecordPage, CommandError> {
+        let starts_at_time = matches!(self.from, Begin::At(Origin::TimeMs(_)));
+        let ends_at_time = matches!(self.to, Some(Origin::TimeMs(_)));
+        if starts_at_time && !ends_at_time {
+            let mut seeking = query.clone();
+            seeking["seek"] = json!("true");
+            match self.request(client, &seeking, format) {
+                // An older node always seeks, and rejects the parameter.
+                Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => {}
+                page => return page,
+            }
+        }
+
+        self.request(client, query, format)
+    }
+
+    fn request(
+        &self,
+        client: &Client,
+        query: &Value,
+        format: &Format<'_>,
+    ) -> Result<RecordPage, CommandError> {
+        let path = "/api/v1/records";
+        match (&self.decode, format) {
+            (Some(encoding), _) => decoding::look_up(client, path, query, encoding),
+            (None, Format::Readable { .. }) => {
+                match decoding::look_up(client, path, query, "auto") {
+                    // An older node cannot decode, and rejects the parameter.
+                    Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => {
+                        client.look_up(path, query)
+                    }
+                    page => page,
+                }
+            }
+            (None, _) => client.look_up(path, query),
+        }
     }
 
     fn advice(&self) -> &'static str {

@@ -3,8 +3,9 @@ import { recent } from "../../lib/format";
 import { link } from "../../lib/router";
 import { Card } from "../../ui/layout";
 import { Empty, Failure, Loading } from "../../ui/notices";
+import { PayloadLine } from "../../ui/payload";
 import { Table } from "../../ui/table";
-import { Bytes, Code } from "../../ui/text";
+import { Code } from "../../ui/text";
 import { Unavailable } from "../messages/list";
 import { idOf, useTail } from "../messages/records";
 
@@ -43,7 +44,7 @@ export function Published({ id }: { id: string }) {
                 </a>
               ),
             ],
-            ["Payload", (record) => <Bytes of={record.decoded?.json ?? record.value} max={200} />],
+            ["Payload", (record) => <PayloadLine content={record.value} decoded={record.decoded} max={200} />],
           ]}
         />
       )}

@@ -1,9 +1,10 @@
 // Writes the records of a range to a file, one page at a time. The command line has the same columns.
 
 import { read } from "../../api/client";
-import type { Binary, LogRecord, Parameters } from "../../api/types";
-import { csv } from "../../lib/csv";
+import type { LogRecord, Parameters } from "../../api/types";
+import { BYTE_ORDER_MARK, type Cell, csv } from "../../lib/csv";
 import { count } from "../../lib/format";
+import { stringify } from "../../lib/json";
 import type { OutputFile } from "../../lib/output";
 import { stillAbsent } from "./absent";
 import { columnsOf, type Selector } from "./records";
@@ -11,6 +12,10 @@ import { columnsOf, type Selector } from "./records";
 const PAGE_RECORDS = 1_000;
 const FIELDS_MAX = 1_000;
 const COLUMNS = ["time", "topic", "partition", "offset", "mqtt_topic", "key"];
+/** The last column, if a named field may be guessed. It says whether a record's fields are. */
+const GUESSED = "guessed";
+/** The paths of Protobuf without a schema begin with a number. Among all fields, the node marks a guess in its path. */
+const NUMBERED_PATH = /^[1-9]\d*(\.|$)/;
 
 type Range = Pick<NonNullable<Parameters<"/records">>, "offset" | "time_ms" | "to_time_ms" | "until">;
 
@@ -27,27 +32,59 @@ export interface Exported {
   absentFields: string[];
 }
 
-const textOf = (content?: Binary | null) =>
-  !content ? "" : "text" in content ? content.text : `base64:${content.base64}`;
+/** Puts `field.` before each path that would otherwise repeat a heading. */
+function distinctHeadings(paths: string[]): string[] {
+  const headings = new Set<string>();
+  for (const path of paths) {
+    const isReserved = [...COLUMNS, "value", GUESSED].includes(path.replace(/^(field\.)+/, ""));
+    let heading = isReserved ? `field.${path}` : path;
+    while (headings.has(heading)) heading = `field.${heading}`;
+    headings.add(heading);
+  }
+  return [...headings];
+}
 
-const headingOf = (path: string) =>
-  [...COLUMNS, "value"].includes(path.replace(/^(field\.)+/, "")) ? `field.${path}` : path;
+/** The columns of a CSV. */
+class Sheet {
+  private readonly named: string[];
+  private readonly hasGuessedColumn: boolean;
+  /** `value` has the payload's bytes, unless the user has named their encoding. */
+  private readonly isDecoded: boolean;
 
-/** `paths` are the columns of an export of all fields. */
-function cells(record: LogRecord, paths: string[]): string[] {
-  const time = new Date(record.timestamp_ms);
-  const fields = new Map(Object.entries(record.all_fields ?? {}));
-  return [
-    record.timestamp_ms < 0 || Number.isNaN(time.getTime()) ? "" : time.toISOString(),
-    record.topic,
-    String(record.partition),
-    String(record.offset),
-    record.mqtt?.topic ?? "",
-    textOf(record.kafka?.key),
-    ...(record.fields ?? []).map(textOf),
-    ...paths.map((path) => fields.get(path) ?? ""),
-    textOf(record.decoded?.json ?? record.value),
-  ];
+  /** `paths` are the columns of an export of all fields. */
+  constructor(
+    selector: Selector,
+    private readonly paths: string[],
+  ) {
+    this.named = columnsOf(selector);
+    this.hasGuessedColumn = this.named.some((path) => NUMBERED_PATH.test(path));
+    this.isDecoded = selector.decode === "cbor" || selector.decode === "msgpack";
+  }
+
+  header(): string {
+    const headings = [...COLUMNS, ...distinctHeadings([...this.named, ...this.paths]), "value"];
+    if (this.hasGuessedColumn) headings.push(GUESSED);
+    return BYTE_ORDER_MARK + csv([headings]);
+  }
+
+  row(record: LogRecord): string {
+    const time = new Date(record.timestamp_ms);
+    const fields = new Map(Object.entries(record.all_fields ?? {}));
+    const decoded = this.isDecoded ? record.decoded?.json : undefined;
+    const cells: Cell[] = [
+      record.timestamp_ms < 0 || Number.isNaN(time.getTime()) ? "" : time.toISOString(),
+      record.topic,
+      String(record.partition),
+      String(record.offset),
+      record.mqtt?.topic ?? "",
+      record.kafka?.key ?? "",
+      ...(record.fields ?? []).map((field) => field ?? ""),
+      ...this.paths.map((path) => fields.get(path) ?? ""),
+      decoded ?? record.value ?? "",
+    ];
+    if (this.hasGuessedColumn) cells.push(String(record.fields_guessed ?? false));
+    return csv([cells]);
+  }
 }
 
 export class Exporter {
@@ -63,8 +100,10 @@ export class Exporter {
     const named = columnsOf(this.selector);
     const hasAllFields = isCsv && named.length === 0;
     const paths = hasAllFields ? await this.findPaths() : [];
-    if (isCsv) await file.write(csv([[...COLUMNS, ...named, ...paths.map(headingOf), "value"]]));
-    const line = (record: LogRecord) => (isCsv ? csv([cells(record, paths)]) : `${JSON.stringify(record)}\n`);
+    const sheet = new Sheet(this.selector, paths);
+    if (isCsv) await file.write(sheet.header());
+
+    const line = (record: LogRecord) => (isCsv ? sheet.row(record) : `${stringify(record)}\n`);
     const unseen = new Set(named);
     let untested: string[] | undefined;
     let records = 0;

@@ -3,8 +3,10 @@
 import type { LogRecord } from "../../api/types";
 import { link, place } from "../../lib/router";
 import { useStore } from "../../lib/store";
+import { isGuess } from "../../ui/payload";
 import { Code } from "../../ui/text";
 import { COLUMNS_MAX, columnsOf } from "./records";
+import { narrowed, searchOf } from "./search";
 
 const SHOWN_MAX = 24;
 const DEPTH_MAX = 4;
@@ -34,17 +36,15 @@ export function PayloadFields({ record }: { record: LogRecord }) {
   const { query } = useStore(place);
   const [fields, columns] = [fieldsOf(record), columnsOf(query)];
   if (fields.length === 0) return null;
-  const source = record.mqtt ? { filter: record.mqtt.topic } : { topic: record.topic };
+  const search = record.mqtt ? narrowed(query, record.mqtt.topic) : searchOf(query);
   return (
     <section class="part" aria-label="Fields">
-      <h3>Fields</h3>
+      <h3>{isGuess(record.decoded) ? "Guessed fields" : "Fields"}</h3>
       <ul class="paths">
         {fields.map(([path, isNumber]) => (
           <li key={path}>
             {path === "." ? <span class="faint">The whole payload</span> : <Code of={path} />}
-            {isNumber && (
-              <a href={link("/messages", { view: "plot", ...source, field: path, decode: query.decode })}>Plot</a>
-            )}
+            {isNumber && <a href={link("/messages", { ...search, view: "plot", field: path })}>Plot</a>}
             {path !== "." && !columns.includes(path) && columns.length < COLUMNS_MAX && (
               <a class="add" href={link("/messages", { ...query, fields: [...columns, path].join(",") })}>
                 Add column

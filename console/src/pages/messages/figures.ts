@@ -7,6 +7,8 @@ import type { Point } from "./series";
 const MEAN_DIGITS = 15;
 /** uPlot draws readings as a flat line if they are about so many times larger than their differences. */
 const FLAT_RATIO = 1e9;
+/** The most by which a label may miss a tick above an origin. */
+const TICK_ERROR_MAX = 1e-5;
 
 const allDigits = new Intl.NumberFormat("en", { maximumSignificantDigits: 21 });
 
@@ -24,7 +26,8 @@ export function figure(value: Exact): string {
 export const plain = (value: Exact) => (isHuge(value) ? Number(value).toExponential() : String(value));
 
 export function meanOf({ mean, min, max }: Point): Exact {
-  return min === max ? min : Number(mean.toPrecision(MEAN_DIGITS));
+  if (min === max) return min;
+  return Math.abs(mean) < 10 ** MEAN_DIGITS ? Number(mean.toPrecision(MEAN_DIGITS)) : mean;
 }
 
 /** With as many decimals as the readings beside it, and at least two. */
@@ -59,9 +62,13 @@ export class Axis {
     return [max, min, Math.min(max, Math.max(min, height(point.mean)))];
   }
 
-  /** Beside an origin, only whole numbers get a label. */
+  /** A tick whose digits do not fit a double gets a label only if it is a whole number. */
   label(tick: number): string {
     if (this.origin === 0n) return figure(Number(tick.toPrecision(MEAN_DIGITS)));
-    return Number.isInteger(tick) ? figure(this.origin + BigInt(tick)) : "";
+    if (Number.isInteger(tick)) return figure(this.origin + BigInt(tick));
+
+    const value = Number((Number(this.origin) + tick).toPrecision(MEAN_DIGITS));
+    const isExact = Math.abs(value - Number(this.origin) - tick) < TICK_ERROR_MAX;
+    return isExact && !Number.isInteger(value) ? figure(value) : "";
   }
 }

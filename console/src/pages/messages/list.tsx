@@ -1,15 +1,17 @@
 import type { TargetedKeyboardEvent } from "preact";
-import { useState } from "preact/hooks";
 
 import type { LogRecord, RecordPage } from "../../api/types";
 import { NONE, recent } from "../../lib/format";
+import { adjust } from "../../lib/router";
 import { Notice } from "../../ui/notices";
-import { ENCODINGS } from "../../ui/payload";
-import { type Order, sorted, SortHeader } from "../../ui/sort";
+import { ENCODINGS, GuessMark } from "../../ui/payload";
+import { sorted, SortHeader, useSorting } from "../../ui/sort";
 import { Bytes, Code, Text } from "../../ui/text";
 import { idOf } from "./records";
 
 const UNAVAILABLE_SHOWN_MAX = 5;
+/** The widest column of a field fits any 64-bit number. Longer values wrap. */
+const FIELD_CHARACTERS_MAX = 24;
 
 interface ListProps {
   items: LogRecord[];
@@ -45,14 +47,33 @@ function sortText(record: LogRecord, column: string): string {
   return field && "text" in field ? field.text : "";
 }
 
-const fieldCell = (field?: LogRecord["value"]) => (field ? <Bytes of={field} max={60} /> : NONE);
+function Field({ of: field, isGuessed }: { of?: LogRecord["value"]; isGuessed?: boolean }) {
+  if (!field) return NONE;
+  return (
+    <>
+      {isGuessed && <GuessMark />}
+      <Bytes of={field} max={60} />
+    </>
+  );
+}
 
-function Contents({ record: { fields, decoded, value }, columns }: { record: LogRecord; columns: string[] }) {
+/** The width of each field's column in characters. Every row is laid out by itself, so all need the same. */
+function widthsOf(records: LogRecord[], columns: string[]): number[] {
+  return columns.map((path, index) => {
+    const lengths = records.map((record) => sortText(record, String(index)).length);
+    return Math.min(Math.max(path.length, ...lengths), FIELD_CHARACTERS_MAX);
+  });
+}
+
+function Contents({ record, columns, widths }: { record: LogRecord; columns: string[]; widths: number[] }) {
+  const { fields, fields_guessed, decoded, value } = record;
   return (
     <>
       {columns.map((path, index) => (
-        <td key={index} data-label={path}>
-          <div>{fieldCell(fields?.[index])}</div>
+        <td key={index} class="sized" style={{ "--characters": widths[index] }} data-label={path}>
+          <div>
+            <Field of={fields?.[index]} isGuessed={fields_guessed} />
+          </div>
         </td>
       ))}
       <td data-label="Payload">
@@ -67,10 +88,11 @@ function Contents({ record: { fields, decoded, value }, columns }: { record: Log
 
 /** The rows are one stop for Tab; the arrow keys move within them. */
 export function RecordList({ items: listed, columns, selected, onSelect, onApproach }: ListProps) {
-  const [order, onOrder] = useState<Order>();
+  const { order, onOrder } = useSorting("", adjust);
   const items = order ? sorted(listed, (record) => sortText(record, order.column), order) : listed;
-  const header = (column: string, name: string) => (
-    <SortHeader key={column} order={order} onOrder={onOrder} column={column}>
+  const widths = widthsOf(items, columns);
+  const header = (column: string, name: string, characters?: number) => (
+    <SortHeader key={column} order={order} onOrder={onOrder} column={column} characters={characters}>
       <Text of={name} max={40} />
     </SortHeader>
   );
@@ -82,7 +104,7 @@ export function RecordList({ items: listed, columns, selected, onSelect, onAppro
           {header("time", "Time")}
           {header("mqtt", "MQTT topic")}
           {header("kafka", "Kafka record")}
-          {columns.map((path, index) => header(String(index), path))}
+          {columns.map((path, index) => header(String(index), path, widths[index]))}
           <th scope="col">Payload</th>
         </tr>
       </thead>
@@ -111,7 +133,7 @@ export function RecordList({ items: listed, columns, selected, onSelect, onAppro
                 {record.topic}-{record.partition} <span class="faint">@{record.offset}</span>
               </div>
             </td>
-            <Contents record={record} columns={columns} />
+            <Contents record={record} columns={columns} widths={widths} />
           </tr>
         ))}
       </tbody>

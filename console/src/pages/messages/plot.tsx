@@ -2,7 +2,7 @@ import { useEffect, useRef, useState } from "preact/hooks";
 import uPlot from "uplot";
 
 import type { SummaryPage } from "../../api/types";
-import { saveCsv } from "../../lib/csv";
+import { csv, saveCsv } from "../../lib/csv";
 import { count, duration, instant } from "../../lib/format";
 import { go, link, place } from "../../lib/router";
 import { maintain } from "../../ui/canvas";
@@ -12,7 +12,7 @@ import { type Column, Table } from "../../ui/table";
 import { Code } from "../../ui/text";
 import { type Zoom, zoomByDragging } from "../../ui/zoom";
 import { Axis, figure, meanOf, plain, shortMeanOf } from "./figures";
-import { type Selector, summaries } from "./records";
+import { type Selector, type Start, summaries } from "./records";
 import { Problems, Progress, useScan } from "./scan";
 import { joined, LINES_MAX, type Point, Series } from "./series";
 
@@ -157,26 +157,26 @@ function save({ lines, isGuessed }: Series) {
       .map(([time, point]) => [name, ...[time, point.count, point.min, meanOf(point), point.max].map(plain)]),
   );
   const measures = ["min", "mean", "max"].map((heading) => (isGuessed ? `guessed_${heading}` : heading));
-  saveCsv("plot.csv", [["name", "time_ms", "count", ...measures], ...rows]);
+  saveCsv("plot.csv", csv([["name", "time_ms", "count", ...measures], ...rows]));
 }
 
 interface PlotProps {
   selector: Selector;
   field: string;
-  ageMs?: number;
+  start?: Start;
   zoom?: Zoom;
 }
 
-export function Plot({ selector, field, ageMs, zoom }: PlotProps) {
+export function Plot({ selector, field, start, zoom }: PlotProps) {
   const [series] = useState(() => new Series(zoom));
   const scan = useScan<SummaryPage>({
     // A zoomed plot still reads to the end of the log, since a reading may be stored long after its time.
-    isLive: !zoom,
-    read: (cursor, _, signal) =>
+    isLive: start?.to_time_ms === undefined,
+    read: (cursor, end, signal) =>
       summaries(
         selector,
         { field, step_ms: series.stepMs, merged: series.isMerged },
-        { cursor, ageMs, sinceMs: series.zoom?.since },
+        { start: series.zoom ? { time_ms: series.zoom.since } : start, cursor, end },
         signal,
       ),
     add: ({ items }) => {
@@ -209,8 +209,8 @@ export function Plot({ selector, field, ageMs, zoom }: PlotProps) {
         <Empty title="No numbers in this part of the plot" />
       ) : (
         <Empty title="No numbers so far">
-          Give a numeric field, such as celsius or cells.0.volts, or a longer range. Without a field, the payload itself
-          must be a number.
+          Give a numeric field, such as celsius or cells.0.volts, or an earlier start. Without a field, the payload
+          itself must be a number.
         </Empty>
       )}
     </Card>

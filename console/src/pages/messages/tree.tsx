@@ -4,13 +4,15 @@ import { useState } from "preact/hooks";
 
 import type { Summary, SummaryPage } from "../../api/types";
 import { count, plural, recent } from "../../lib/format";
-import { link } from "../../lib/router";
+import { link, place } from "../../lib/router";
 import { Icon } from "../../ui/icon";
 import { Card } from "../../ui/layout";
 import { Empty, Loading, Notice } from "../../ui/notices";
-import { Bytes, Code } from "../../ui/text";
-import { type Selector, summaries } from "./records";
+import { PayloadLine } from "../../ui/payload";
+import { Code } from "../../ui/text";
+import { type Selector, type Start, summaries } from "./records";
 import { Problems, Progress, useScan } from "./scan";
+import { narrowed } from "./search";
 
 const TOPICS_MAX = 20_000;
 /** What the names of all topics may take, in characters. */
@@ -66,11 +68,11 @@ const natural = new Intl.Collator("en", { numeric: true });
 function Leaf({ level, own }: { level: string; own: Summary }) {
   return (
     <li class="topic-row">
-      <a href={link("/messages", { filter: own.name })}>
+      <a href={link("/messages", { ...narrowed(place.value.query, own.name), view: undefined })}>
         <Code of={level} max={80} />
       </a>
       <span class="last">
-        <Bytes of={own.decoded?.json ?? own.value} max={200} />
+        <PayloadLine content={own.value} decoded={own.decoded} max={200} />
       </span>
       <span class="faint">
         {plural(own.count, "message")} · {recent(own.last_ms)}
@@ -122,11 +124,11 @@ function Level({ of: { children } }: { of: Branch }) {
   );
 }
 
-export function Tree({ selector, ageMs }: { selector: Selector; ageMs?: number }) {
+export function Tree({ selector, start }: { selector: Selector; start?: Start }) {
   const [topics] = useState(() => new Topics());
   const scan = useScan<SummaryPage>({
-    isLive: true,
-    read: (cursor, _, signal) => summaries(selector, {}, { cursor, ageMs }, signal),
+    isLive: start?.to_time_ms === undefined,
+    read: (cursor, end, signal) => summaries(selector, {}, { start, cursor, end }, signal),
     add: ({ items }) => {
       for (const summary of items) topics.add(summary);
       return true;

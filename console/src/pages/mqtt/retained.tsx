@@ -1,19 +1,20 @@
 import { useState } from "preact/hooks";
 
-import { change, session } from "../../api/client";
+import { change, read, session } from "../../api/client";
 import { useListing, useRead } from "../../api/hooks";
-import type { Item, Read, Retained } from "../../api/types";
+import type { Item, Message, Read, Retained } from "../../api/types";
 import { mosquitto } from "../../lib/commands";
 import { atLeast, dateTime, size } from "../../lib/format";
-import { amend, link, type Place } from "../../lib/router";
-import { Change } from "../../ui/dialog";
+import { adjust, link, type Place, scoped, useParameter } from "../../lib/router";
+import { Change, type Outcome } from "../../ui/dialog";
 import { Search } from "../../ui/form";
 import { Icon } from "../../ui/icon";
 import { Card, Heading, Split } from "../../ui/layout";
-import { Badge, Empty, Failure, Loading, NoMatch } from "../../ui/notices";
-import { MqttFacts, Payload } from "../../ui/payload";
+import { Badge, Empty, Failure, Loading, NoMatch, Notice } from "../../ui/notices";
+import { MqttFacts, Payload, PayloadLine } from "../../ui/payload";
 import { Pages } from "../../ui/table";
-import { Bytes, Code, Text } from "../../ui/text";
+import { Code, Text } from "../../ui/text";
+import { DeleteMatching } from "./retained-deletion";
 
 /** Deeper levels are not indented further, or they would leave the window. */
 const INDENT_MAX = 6;
@@ -21,6 +22,16 @@ const VALUE_BYTES_SHOWN = 256;
 
 const messages = ({ messages, complete }: Read<"/mqtt/retained/count">) =>
   `${atLeast(messages, complete)} ${messages === 1 && complete ? "message" : "messages"}`;
+
+/** The name of a level in the URL. */
+const levelName = (parent?: string) => (parent === undefined ? "" : `${parent}/`);
+
+/** What the search box selects: a filter with all levels below it, or else any part of a topic. */
+function selectionOf(text?: string): { filter?: string; search?: string } {
+  // Only a filter reaches the topics that start with $.
+  if (!text || !/^\$|(^|\/)[+#](\/|$)/.test(text)) return { search: text };
+  return { filter: text.endsWith("#") ? text : `${text.replace(/\/$/, "")}/#` };
+}
 
 interface Picking {
   selected?: string;
@@ -32,15 +43,14 @@ function Leaf({ name, retained, selected }: Picking & { name: string; retained: 
       type="button"
       class="leaf"
       aria-current={retained.topic === selected}
-      onClick={() => amend({ topic: retained.topic })}
+      onClick={() => adjust({ topic: retained.topic })}
     >
       <Code of={name} />
       <span class="last">
         {retained.payload && (
-          <Bytes
-            of={
-              retained.decoded?.json ?? { ...retained.payload, truncated: retained.payload_bytes > VALUE_BYTES_SHOWN }
-            }
+          <PayloadLine
+            content={{ ...retained.payload, truncated: retained.payload_bytes > VALUE_BYTES_SHOWN }}
+            decoded={retained.decoded}
           />
         )}
       </span>
@@ -54,13 +64,15 @@ function Leaf({ name, retained, selected }: Picking & { name: string; retained: 
 
 function Branch({ node, selected, isOnly }: Picking & { node: Item<"/mqtt/retained/tree">; isOnly: boolean }) {
   // A level without siblings offers no choice, so it opens by itself and shows its values.
-  const [isOpen, setOpen] = useState(isOnly && node.topic.split("/").length <= INDENT_MAX);
+  const [opensItself] = useState(isOnly && node.topic.split("/").length <= INDENT_MAX);
+  const parameter = scoped(levelName(node.topic), "open");
+  const isOpen = (useParameter(parameter) ?? String(opensItself)) === "true";
   const name = node.topic.slice(node.topic.lastIndexOf("/") + 1);
   return (
     <li>
       {node.retained && <Leaf name={name} retained={{ ...node.retained, decoded: node.decoded }} selected={selected} />}
       {node.has_children && (
-        <button type="button" aria-expanded={isOpen} onClick={() => setOpen(!isOpen)}>
+        <button type="button" aria-expanded={isOpen} onClick={() => adjust({ [parameter]: !isOpen })}>
           <Icon name="chevron" />
           <span>
             <Code of={name} />
@@ -79,7 +91,7 @@ function Branch({ node, selected, isOnly }: Picking & { node: Item<"/mqtt/retain
 }
 
 function Level({ parent, selected }: Picking & { parent?: string }) {
-  const level = useListing("/mqtt/retained/tree", { parent, values: true });
+  const level = useListing("/mqtt/retained/tree", { parent, values: true }, levelName(parent));
   const none = (
     <Empty
       title={session.value ? "No retained messages that you may read" : "No retained messages"}
@@ -101,10 +113,10 @@ function Level({ parent, selected }: Picking & { parent?: string }) {
   );
 }
 
-function Found({ filter, selected }: Picking & { filter: string }) {
-  const found = useListing("/mqtt/retained", { filter, values: true });
+function Found({ text, selected }: Picking & { text: string }) {
+  const found = useListing("/mqtt/retained", { ...selectionOf(text), values: true });
   return (
-    <Pages of={found} empty={<NoMatch hint="Search by whole levels, such as sensors/kitchen or +/+/temp." />}>
+    <Pages of={found} empty={<NoMatch hint="Search for any part of a topic, or with a filter such as +/+/temp." />}>
       {(items) => (
         <ul class="tree">
           {items.map((it) => (
@@ -118,20 +130,37 @@ function Found({ filter, selected }: Picking & { filter: string }) {
   );
 }
 
-function Detail({ topic }: { topic: string }) {
-  const { data: message, error } = useRead("/mqtt/retained/show", { topic, decode: true }, 0);
-  const remove = async () => {
-    await change("/mqtt/retained/delete", { topic });
-    amend({ topic: undefined });
-    return {
-      done: (
-        <>
-          Deleted the retained message of <Text of={topic} />.
-        </>
-      ),
-    };
+/** Deletes the retained message that the user has `seen`, and asks again if another has replaced it. */
+async function deleteSeen(seen: Message): Promise<Outcome> {
+  const { topic } = seen;
+  const present = await read("/mqtt/retained/show", { topic, decode: true });
+  if (JSON.stringify(present.payload) !== JSON.stringify(seen.payload)) {
+    const ask = (
+      <Notice tone="warn">
+        A new value has replaced the one that you saw:{" "}
+        <PayloadLine content={present.payload} decoded={present.decoded} />
+      </Notice>
+    );
+    return { ask, submit: "Delete the new value", confirm: () => deleteSeen(present) };
+  }
+
+  await change("/mqtt/retained/delete", { topic });
+  adjust({ topic: undefined });
+  return {
+    done: (
+      <>
+        Deleted the retained message of <Text of={topic} />.
+      </>
+    ),
   };
-  if (!message) return error ? <Failure error={error} /> : <Loading />;
+}
+
+function Detail({ topic }: { topic: string }) {
+  const { data: message, error } = useRead("/mqtt/retained/show", { topic, decode: true });
+  // The value at the click on Delete. The panel goes on refreshing behind the dialog.
+  const [seen, setSeen] = useState<Message>();
+  if (error) return <Failure error={error} />;
+  if (!message) return <Loading />;
   return (
     <>
       <section class="part">
@@ -148,7 +177,13 @@ function Detail({ topic }: { topic: string }) {
         <a class="button" href={link("/messages", { filter: topic })}>
           View history
         </a>
-        <Change label="Delete" title="Delete retained message" kind="danger" run={remove}>
+        <Change
+          label="Delete"
+          title="Delete retained message"
+          kind="danger"
+          onOpen={() => setSeen(message)}
+          run={() => deleteSeen(seen ?? message)}
+        >
           <p>
             New subscribers of{" "}
             <strong>
@@ -163,8 +198,8 @@ function Detail({ topic }: { topic: string }) {
 }
 
 export function RetainedPage({ query: { search, topic } }: Place) {
-  const filter = !search || search.endsWith("#") ? search : `${search.replace(/\/$/, "")}/#`;
-  const total = useRead("/mqtt/retained/count", { filter });
+  const selection = selectionOf(search);
+  const total = useRead("/mqtt/retained/count", selection);
   const tools = (
     <>
       <Search label="Topic or filter" />
@@ -174,17 +209,16 @@ export function RetainedPage({ query: { search, topic } }: Place) {
   const detail = topic !== undefined && <Detail key={topic} topic={topic} />;
   return (
     <>
-      <Heading
-        title="Retained"
-        about="The last retained message of each MQTT topic, which new subscribers get first."
-      />
+      <Heading title="Retained" about="The last retained message of each MQTT topic, which new subscribers get first.">
+        <DeleteMatching filter={selection.filter} />
+      </Heading>
       <Split
         title="Retained message"
         detail={detail}
         isOpen={topic !== undefined}
-        onClose={() => amend({ topic: undefined })}
+        onClose={() => adjust({ topic: undefined })}
       >
-        <Card tools={tools}>{filter ? <Found filter={filter} selected={topic} /> : <Level selected={topic} />}</Card>
+        <Card tools={tools}>{search ? <Found text={search} selected={topic} /> : <Level selected={topic} />}</Card>
       </Split>
     </>
   );

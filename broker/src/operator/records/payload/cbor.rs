@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use super::{PayloadReader, binary, key, single, string};
+use super::{PayloadReader, binary, insert, single, string};
 
 /// The byte that ends an item of indefinite length.
 const BREAK: u8 = 0xff;
@@ -88,7 +88,7 @@ pub(super) fn item(input: &mut PayloadReader<'_>, depth: usize) -> Option<Value>
             let depth = depth.checked_sub(1)?;
             let mut map = Map::new();
             while has_next(input, &mut argument) {
-                map.insert(key(&item(input, depth)?)?, item(input, depth)?);
+                insert(&mut map, &item(input, depth)?, item(input, depth)?)?;
             }
             Value::Object(map)
         }

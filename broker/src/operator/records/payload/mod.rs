@@ -13,7 +13,7 @@ mod tests;
 use std::borrow::Cow;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::operator::api::Encoding;
 
@@ -60,16 +60,29 @@ pub(super) fn decode(bytes: &[u8], encoding: Encoding) -> Option<(Encoding, Valu
     Some((encoding, value?))
 }
 
-/// Detects the encoding from the first bytes. Almost any short byte sequence is a valid binary
-/// scalar, so only binary maps and arrays are recognised.
+/// Decodes a payload that fits exactly one encoding.
 fn detect(bytes: &[u8]) -> Option<(Encoding, Value)> {
+    let mut readings = readings(bytes);
+    let first = readings.next()?;
+    readings.next().is_none().then_some(first)
+}
+
+/// Whether a payload fits two encodings. For example, the CBOR array `[100, "a"]` is also the
+/// MessagePack map `{24: 100, 97: 97}`.
+pub(super) fn is_ambiguous(bytes: &[u8]) -> bool {
+    readings(bytes).nth(1).is_some()
+}
+
+/// Decodes a payload in each encoding that it fits. Almost any short byte sequence is a valid binary
+/// scalar, so only binary maps and arrays are recognised.
+fn readings(bytes: &[u8]) -> impl Iterator<Item = (Encoding, Value)> {
     let candidates: &[Encoding] = match bytes {
         [0x80..=0x9f, ..] => &[Encoding::Msgpack, Encoding::Cbor],
         [0xa0..=0xbf, ..] | [0xd9, 0xd9, 0xf7, ..] => &[Encoding::Cbor],
         [0xdc..=0xdf, ..] => &[Encoding::Msgpack],
         _ => &[Encoding::Json],
     };
-    candidates.iter().find_map(|one| decode(bytes, *one))
+    candidates.iter().filter_map(move |one| decode(bytes, *one))
 }
 
 /// Returns the value at a path such as `cells.0.volts`. The path `.` is the whole value.
@@ -106,10 +119,16 @@ pub(super) fn number(value: &Value) -> Option<serde_json::Number> {
     }
 }
 
-/// Converts a map key to text. A map or an array is rejected as a key, because the text would be
-/// escaped again at each level and double in size.
-fn key(value: &Value) -> Option<String> {
-    (!value.is_object() && !value.is_array()).then(|| text(value).into_owned())
+/// Adds an entry to a map, with the key as text. A repeated key is rejected, because it would hide
+/// a value. So is a map or an array as a key, whose text would be escaped again at each level and
+/// double in size.
+fn insert(map: &mut Map<String, Value>, key: &Value, value: Value) -> Option<()> {
+    if key.is_object() || key.is_array() {
+        return None;
+    }
+
+    let hidden = map.insert(text(key).into_owned(), value);
+    hidden.is_none().then_some(())
 }
 
 fn binary(bytes: &[u8]) -> Value {

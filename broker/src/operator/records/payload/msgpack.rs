@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{PayloadReader, binary, key, single, string};
+use super::{PayloadReader, binary, insert, single, string};
 
 fn array(input: &mut PayloadReader<'_>, count: u64, depth: usize) -> Option<Value> {
     let depth = depth.checked_sub(1)?;
@@ -17,7 +17,7 @@ fn object(input: &mut PayloadReader<'_>, count: u64, depth: usize) -> Option<Val
     let depth = depth.checked_sub(1)?;
     let mut map = Map::new();
     for _ in 0..count {
-        map.insert(key(&item(input, depth)?)?, item(input, depth)?);
+        insert(&mut map, &item(input, depth)?, item(input, depth)?)?;
     }
     Some(Value::Object(map))
 }

@@ -51,6 +51,21 @@ fn only_json_and_whole_containers_are_detected() {
 }
 
 #[test]
+fn bytes_that_fit_two_encodings_are_decoded_only_if_one_is_named() {
+    let bytes = b"\x82\x18\x64\x61a";
+    assert_eq!(read(bytes, Encoding::Auto), None);
+    assert_eq!(read(bytes, Encoding::Cbor), Some(json!([100, "a"])));
+}
+
+#[test]
+fn a_map_with_a_repeated_key_is_invalid() {
+    // As MessagePack, this array has the key 24 twice.
+    let bytes = b"\x82\x18\x64\x18\x65";
+    assert_eq!(read(bytes, Encoding::Msgpack), None);
+    assert_eq!(read(bytes, Encoding::Auto), Some(json!([100, 101])));
+}
+
+#[test]
 fn depth_size_and_claimed_lengths_are_bounded() {
     for (encoding, opening) in [(Encoding::Cbor, 0x81), (Encoding::Msgpack, 0x91)] {
         let nested = |depth| read(&[vec![opening; depth], vec![0]].concat(), encoding);
