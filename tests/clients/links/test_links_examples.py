@@ -1,4 +1,4 @@
-"""Links as a new user meets them: the example of a site, an imported bridge, and the console's page."""
+"""Links as a new user meets them: an imported bridge, and the console's page."""
 
 import socket
 import stat
@@ -10,18 +10,11 @@ from harness.bad_line import BadLine
 from harness.broker import free_ports
 from harness.browser import NARROW, cell
 from harness.command_line import CommandLine
-from harness.kafka_link import linked, run_example
+from harness.kafka_link import linked
 from harness.kafka_remote import Side
 from harness.packet_client import PacketClient
 from harness.wait import until
 from importers.test_import_mosquitto import Imported, import_mosquitto, listens
-
-
-def test_the_example_of_a_site_runs_as_written(broker, make_broker):
-    site = make_broker("example-site")
-    printed = run_example("site.md", {1883: broker.mqtt_port, 2883: site.mqtt_port, 10404: site.ports["admin"]})
-    first, second = (f"sites/berlin/telemetry/boiler {value}\n" for value in (71.5, 93))
-    assert printed == [first, first + second, "commands/boiler off\n"]
 
 
 def test_an_imported_bridge_becomes_paused_links_that_work(secured, tmp_path):

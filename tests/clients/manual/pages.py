@@ -210,6 +210,30 @@ SHARE_GROUPS = Page(
     prints=["camera-1.*picture", "type=share"],
 )
 
+SITES = Page(
+    # The page moves the site's ports, so the site gets its free ports after that.
+    given="cp node.sed centre.sed\ntouch site.sed",
+    before={
+        "serve --config centre": "sed 's|^s/:|s/:1|' remote.sed | sed -i -f - site/mainstem.toml",
+        "-m 71.5": "eventually state=connected mainstem link show centre",
+        "link sites": "eventually state=ok mainstem link sites --config centre/mainstem.toml",
+    },
+    then='[ "$(as_service kcat -C -t telemetry -o 1 -c 1 -f %T)" -lt "$resumed_ms" ]',
+    edits={
+        "\nserve --config": "\nstart --config",
+        "18883": "${REMOTE_MQTT#*:}",
+        "mainstem link resume": "resumed_ms=$(date +%s%3N)\nmainstem link resume",
+    },
+    prints=[
+        r"^sites/berlin/telemetry/boiler 71\.5$",
+        "^set 65, reply to replies/boiler with job-1$",
+        r"^sites/berlin/replies/boiler ok .*mqtt\.correlation-data=job-1",
+        r"^\d{13} 93$",
+        "^commands/boiler set 60$",
+        "^site=berlin .*state=ok",
+    ],
+)
+
 SPARKPLUG = Page(
     given=r"""
 serve
@@ -312,6 +336,7 @@ PAGES = {
         },
     ),
     "docs/tasks/share-groups.md": SHARE_GROUPS,
+    "docs/tasks/sites.md": SITES,
     "docs/tasks/sparkplug.md": SPARKPLUG,
     "docs/tasks/upgrading.md": Page(given="serve", prints=["^would move 0 clients$", "^moved 0 clients$"]),
     "docs/tasks/telemetry.md": TELEMETRY,
