@@ -11,7 +11,10 @@ import pytest
 from harness import disk, tier
 from harness.api import Api
 from harness.backups import records
+from harness.bad_line import BadLine
 from harness.broker import Broker
+from harness.kafka_link import linked
+from harness.mqtt_link import publish_all, stored, wait_drained
 from harness.packet_client import PacketClient, connect_packet
 from harness.wait import until
 
@@ -83,6 +86,25 @@ def test_the_disk_share_takes_the_oldest_records_of_the_largest_topic(small):
     until(lambda: len(pictures) - start() <= 160, "the share deletes", 180, every_s=0.5)
     assert [record[-1] for record in records(small, "cmd")] == [b"close"]
     assert start() < len(pictures) // 2
+
+
+def test_a_site_buffers_an_outage_on_the_smallest_box_of_the_manual(broker, tmp_path):
+    if why := disk.unavailable():
+        pytest.skip(why)
+    readings = [f"{number:0200}" for number in range(2000)]
+    with closing(disk.Disk(tmp_path, size=256 * MIB)) as volume, BadLine(broker.mqtt_port) as line:
+        site = Broker(tmp_path / "node", {"mainstem.memory.bytes": 64 * MIB})
+        site.data_dir = volume.root / "data"
+        try:
+            with linked(site.start(), "centre", "--url", f"mqtt://{line.address}", "--out", "meters/#"):
+                line.cut(stay_down=True)
+                publish_all(site, "meters/1", readings)
+                line.heal()
+                until(lambda: len(stored(broker, "meters")) >= len(readings), "all have arrived", 120, every_s=0.5)
+                assert wait_drained(site, "centre")["skipped"] == {}
+        finally:
+            site.kill()
+    assert stored(broker, "meters") == readings
 
 
 def test_surplus_connections_leave_the_log_its_files(tmp_path):
