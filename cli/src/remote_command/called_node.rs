@@ -23,7 +23,14 @@ const PROBE_LIMITS: Limits = Limits {
     wait_max: Duration::from_secs(3),
 };
 /// The endings of the routes that delete something.
-const DELETIONS: [&str; 5] = ["/delete", "/remove", "/cancel", "/retire", "/revoke"];
+const DELETIONS: [&str; 6] = [
+    "/delete",
+    "/delete-matching",
+    "/remove",
+    "/cancel",
+    "/retire",
+    "/revoke",
+];
 
 /// The node that this process has called first.
 static CALLED: OnceLock<Server> = OnceLock::new();

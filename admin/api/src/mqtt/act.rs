@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::{
     payloads::NewMessage,
-    requests::{OfClient, OfTopic, OfTrace, StartTrace},
+    requests::{DeleteMatching, OfClient, OfTopic, OfTrace, StartTrace},
 };
 use crate::{
     call::{BODY_BYTES_MAX, Call},
@@ -46,6 +46,26 @@ pub(crate) async fn delete_retained(mut call: Call) -> Reply {
     let OfTopic { topic } = call.json(BODY_BYTES_MAX).await?;
     mqtt.admin().delete_retained(&call.caller, &topic).await?;
     Ok(as_json(&OfTopic { topic }))
+}
+
+pub(crate) async fn delete_retained_matching(mut call: Call) -> Reply {
+    let mqtt = call.mqtt()?;
+    let DeleteMatching {
+        filter,
+        dry_run,
+        plan,
+    } = call.json(BODY_BYTES_MAX).await?;
+
+    let admin = mqtt.admin();
+    let deletion = match (dry_run, &plan) {
+        (true, None) => admin.plan_retained_deletion(&call.caller, &filter),
+        (false, Some(plan)) => admin.delete_retained_matching(&call.caller, &filter, plan),
+        _ => {
+            let text = "give either `dry_run`, or the `plan` that a dry run has returned";
+            return Err(Rejection::Invalid(text.to_owned()));
+        }
+    };
+    Ok(as_json(&deletion.await?))
 }
 
 pub(crate) async fn publish(mut call: Call) -> Reply {

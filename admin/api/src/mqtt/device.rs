@@ -126,6 +126,7 @@ pub(crate) async fn list(mut call: Call) -> Reply {
     let WithAddress { query, address } = call.parameters().await?;
     let selection = Selection {
         prefix: query.prefix.unwrap_or_default(),
+        search: query.search.unwrap_or_default().into(),
         user: query.user,
         online: parsed("online", query.online)?,
     };

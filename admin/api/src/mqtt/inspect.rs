@@ -1,6 +1,6 @@
 //! The routes that read clients, sessions, subscriptions, retained messages and traces.
 
-use mainstem_broker::mqtt_api::{Paging, Selection};
+use mainstem_broker::mqtt_api::{NameSearch, Paging, Selection};
 use serde::Deserialize;
 
 use super::{
@@ -15,12 +15,23 @@ use crate::{
     reply::{Rejection, Reply, as_json},
 };
 
-/// The parameters of a listing of retained messages, which may ask for their payloads.
+/// The parameters of the list of retained messages, which may ask for their payloads.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct WithValues<T> {
+struct ListQuery {
     #[serde(flatten)]
-    listing: T,
+    listing: RetainedQuery,
+    #[serde(default)]
+    search: NameSearch,
+    values: Option<String>,
+}
+
+/// The parameters of a level of the tree of retained messages, which may ask for their payloads.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LevelQuery {
+    #[serde(flatten)]
+    listing: TreeQuery,
     values: Option<String>,
 }
 
@@ -28,6 +39,8 @@ struct WithValues<T> {
 #[serde(deny_unknown_fields)]
 struct CountQuery {
     filter: Option<String>,
+    #[serde(default)]
+    search: NameSearch,
 }
 
 #[derive(Deserialize)]
@@ -68,21 +81,31 @@ pub(crate) async fn subscriptions(mut call: Call) -> Reply {
 }
 
 pub(crate) async fn retained(mut call: Call) -> Reply {
-    let WithValues::<RetainedQuery> { listing, values } = call.parameters().await?;
+    let ListQuery {
+        listing,
+        search,
+        values,
+    } = call.parameters().await?;
     let filter = listing.filter.as_deref().unwrap_or("#");
     let mqtt = call.mqtt()?;
     let admin = mqtt.admin();
     let paging = paging(listing.limit, listing.cursor)?;
     Ok(if parsed("values", values)?.unwrap_or(false) {
-        let page = admin.retained_values(&call.caller, filter, &paging).await?;
+        let page = admin
+            .retained_values(&call.caller, filter, &search, &paging)
+            .await?;
         as_json(&decode_page(&call, page, |value| Some(value)).await?)
     } else {
-        as_json(&admin.retained(&call.caller, filter, &paging).await?)
+        as_json(
+            &admin
+                .retained(&call.caller, filter, &search, &paging)
+                .await?,
+        )
     })
 }
 
 pub(crate) async fn retained_tree(mut call: Call) -> Reply {
-    let WithValues::<TreeQuery> { listing, values } = call.parameters().await?;
+    let LevelQuery { listing, values } = call.parameters().await?;
     let parent = listing.parent.as_deref();
     let mqtt = call.mqtt()?;
     let admin = mqtt.admin();
@@ -96,10 +119,10 @@ pub(crate) async fn retained_tree(mut call: Call) -> Reply {
 }
 
 pub(crate) async fn retained_count(mut call: Call) -> Reply {
-    let CountQuery { filter } = call.parameters().await?;
+    let CountQuery { filter, search } = call.parameters().await?;
     let mqtt = call.mqtt()?;
     let filter = filter.as_deref().unwrap_or("#");
-    let count = mqtt.admin().count_retained(&call.caller, filter);
+    let count = mqtt.admin().count_retained(&call.caller, filter, &search);
     Ok(as_json(&count.await?))
 }
 
@@ -117,6 +140,11 @@ pub(crate) async fn retained_message(mut call: Call) -> Reply {
     Ok(as_json(&WithDecoded { item, decoded }))
 }
 
+pub(crate) async fn traces(call: Call) -> Reply {
+    let mqtt = call.mqtt()?;
+    Ok(as_json(&mqtt.admin().traces().await))
+}
+
 pub(crate) async fn events(mut call: Call) -> Reply {
     let EventsQuery { id, cursor } = call.parameters().await?;
     let mqtt = call.mqtt()?;
@@ -129,6 +157,7 @@ pub(crate) async fn events(mut call: Call) -> Reply {
 fn selection(query: SessionsQuery) -> Result<(Selection, Paging), Rejection> {
     let selection = Selection {
         prefix: query.prefix.unwrap_or_default(),
+        search: query.search.unwrap_or_default().into(),
         user: query.user,
         online: parsed("online", query.online)?,
     };

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 #[serde(deny_unknown_fields)]
 pub struct SessionsQuery {
     pub prefix: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub search: Option<String>,
     pub user: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub online: Option<String>,
@@ -20,6 +22,8 @@ pub struct SessionsQuery {
 #[serde(deny_unknown_fields)]
 pub struct DevicesQuery {
     pub prefix: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub search: Option<String>,
     pub user: Option<String>,
     pub online: Option<String>,
     pub waiting: Option<String>,
@@ -37,7 +41,7 @@ pub struct SubscriptionsQuery {
     pub cursor: Option<String>,
 }
 
-/// The parameters of `/mqtt/delayed`, and of `/mqtt/retained` without `values`.
+/// The parameters of `/mqtt/delayed`, and of `/mqtt/retained` without `search` and `values`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RetainedQuery {
@@ -74,6 +78,17 @@ pub struct PresenceQuery {
 #[serde(deny_unknown_fields)]
 pub struct OfTopic {
     pub topic: String,
+}
+
+/// The body of `/mqtt/retained/delete-matching`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeleteMatching {
+    pub filter: String,
+    #[serde(default)]
+    pub dry_run: bool,
+    /// The `plan` of the previous response, which every request but a dry run needs.
+    pub plan: Option<String>,
 }
 
 /// The body of `/mqtt/traces/start`.

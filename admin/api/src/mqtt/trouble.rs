@@ -1,6 +1,6 @@
 //! The routes that list and count troubled devices.
 
-use mainstem_broker::mqtt_api::{DeviceState, Error, TroubleSelection};
+use mainstem_broker::mqtt_api::{DeviceState, Error, NameSearch, TroubleSelection};
 use serde::Deserialize;
 
 use crate::{
@@ -14,8 +14,11 @@ use crate::{
 #[serde(deny_unknown_fields)]
 struct TroubledQuery {
     prefix: Option<String>,
+    #[serde(default)]
+    search: NameSearch,
     state: Option<String>,
     has_session: Option<String>,
+    silent_seconds: Option<String>,
     limit: Option<String>,
     cursor: Option<String>,
 }
@@ -34,9 +37,17 @@ pub(crate) async fn list(mut call: Call) -> Reply {
     let query: TroubledQuery = call.parameters().await?;
     let selection = TroubleSelection {
         prefix: query.prefix.unwrap_or_default(),
+        search: query.search,
         state: query.state.as_deref().map(trouble_named).transpose()?,
         has_session: parsed("has_session", query.has_session)?,
+        silent_seconds: parsed("silent_seconds", query.silent_seconds)?,
     };
+    let has_criteria = selection.state.is_some() || selection.has_session.is_some();
+    if selection.silent_seconds.is_some() && has_criteria {
+        let text = "silent_seconds cannot be combined with state or has_session";
+        return Err(Error::Invalid(text.to_owned()).into());
+    }
+
     let paging = paging(query.limit, query.cursor)?;
     let mqtt = call.mqtt()?;
     let page = mqtt.admin().troubled(&call.caller, &selection, &paging);

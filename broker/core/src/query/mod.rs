@@ -3,4 +3,5 @@
 pub mod bounded;
 pub mod common;
 pub mod fanout;
+pub mod name_search;
 pub mod page;

@@ -86,7 +86,7 @@ use self::{
 pub use self::{
     admit::Candidate,
     early_ack::EarlyAck,
-    read::Page,
+    read::{Page, Position},
     records::{kafka_topic_of, with_user},
     source::Pending,
     walk::{Cut, Stride, Walk},
@@ -140,13 +140,13 @@ pub struct RetainedEntry {
     pub partition: PartitionId,
     /// The offset of the message's record.
     pub offset: Offset,
-    /// The timestamp of the message's record.
+    /// The time of arrival of the message's record.
     pub timestamp: TimestampMs,
     /// The offset of the message's entry in `__mqtt_retained`.
     location: Offset,
 }
 
-/// The position and the timestamp of a record, which decide the winner among retained messages.
+/// The position and the arrival of a record, which decide the winner among retained messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Place {
     partition: PartitionId,

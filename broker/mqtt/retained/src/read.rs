@@ -45,6 +45,17 @@ pub struct Page {
     pub next: Option<Arc<str>>,
 }
 
+/// The record from which a topic's retained message comes.
+#[derive(Debug)]
+pub struct Position {
+    /// The MQTT topic.
+    pub topic: Arc<str>,
+    pub partition: PartitionId,
+    pub offset: Offset,
+    /// True if the record is a Sparkplug birth, and the message is its certificate.
+    pub is_certificate: bool,
+}
+
 /// Messages that were loaded.
 #[derive(Default)]
 pub(super) struct Loaded {
@@ -92,10 +103,40 @@ impl Retained {
         after: Option<&str>,
         limit: usize,
     ) -> Result<Page, PublishError> {
-        let Selection { found, next } = self.select(filter, after, limit, |_, _| true);
+        self.page_where(filter, after, limit, |_| true).await
+    }
+
+    /// Like [`Retained::page`], for only the topics that pass `is_wanted`.
+    pub async fn page_where(
+        &self,
+        filter: &str,
+        after: Option<&str>,
+        limit: usize,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<Page, PublishError> {
+        let Selection { found, next } =
+            self.select(filter, after, limit, |topic, _| is_wanted(topic));
         let mut entries = self.load(found).await?.entries;
         self.remove_outdated(&mut entries);
         Ok(Page { entries, next })
+    }
+
+    /// Like [`Retained::page`], but reads no messages. The second value is the topic after which to
+    /// continue.
+    pub fn positions(
+        &self,
+        filter: &str,
+        after: Option<&str>,
+        limit: usize,
+    ) -> (Vec<Position>, Option<Arc<str>>) {
+        let Selection { found, next } = self.select(filter, after, limit, |_, _| true);
+        let positions = found.into_iter().map(|(topic, slot)| Position {
+            topic,
+            partition: slot.place.partition,
+            offset: slot.place.offset,
+            is_certificate: slot.place.is_certificate,
+        });
+        (positions.collect(), next)
     }
 
     /// Returns the first topic after `after` that starts with `prefix` and passes `is_wanted`. The

@@ -134,6 +134,10 @@ pub struct Device {
     /// while the client is offline, or if its node has a release that does not report the window.
     #[serde(default)]
     pub window: Option<usize>,
+    /// The time of the client's last accepted publish on any connection, in milliseconds since the
+    /// Unix epoch. `None` if no node remembers one.
+    #[serde(default)]
+    pub last_published_ms: Option<i64>,
     /// The time and reason of the client's last disconnect. `None` if no node remembers one.
     pub last_disconnect: Option<LastDisconnect>,
     /// The QoS 1 and 2 messages that are yet to be sent to the session. `None` without a session.
@@ -205,7 +209,7 @@ pub struct Waiting {
     pub topic: String,
     /// The QoS with which this message of the session's backlog will be sent to the client.
     pub qos: u8,
-    /// The record timestamp of this message in a session's backlog, in milliseconds since the Unix
+    /// The time of arrival of this message in a session's backlog, in milliseconds since the Unix
     /// epoch.
     pub timestamp_ms: i64,
     /// The first 256 bytes of the payload of this message in a session's backlog.

@@ -1,11 +1,11 @@
 //! The responses that explain why a device is missing, or misses messages.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, num::NonZeroU32};
 
 use mainstem_broker_security::Denial;
 use serde::{Deserialize, Serialize};
 
-use super::{Page, Unreachable};
+use super::{NameSearch, Page, Unreachable};
 
 /// The state of a device. Every state other than `Online` and `Offline` counts as trouble.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +28,9 @@ pub enum DeviceState {
     Throttled,
     /// The publishes of the device's present or last connection are all denied or invalid.
     Failing,
+    /// The online device has not published for a given time. Only a listing that names such a time
+    /// has this state.
+    Silent,
 }
 
 /// The state of a device, with the explanation.
@@ -116,10 +119,15 @@ pub struct RejectedConnect {
 pub struct TroubleSelection {
     /// The start of the client id.
     pub prefix: String,
+    /// A part of the client id.
+    pub search: NameSearch,
     /// `None` selects every kind of trouble.
     pub state: Option<DeviceState>,
     /// `None` selects the devices with and without a session.
     pub has_session: Option<bool>,
+    /// Selects instead the connected devices that have not published for this many seconds. Must
+    /// not be combined with `state` or `has_session`.
+    pub silent_seconds: Option<NonZeroU32>,
 }
 
 /// An entry of the list of troubled devices.
@@ -137,6 +145,8 @@ pub struct TroubledPage {
     pub page: Page<TroubledDevice>,
     /// True if a node has evicted incidents of a listed state, so that devices may be missing.
     pub evicted: bool,
+    /// As [`TroubleSummary::covered_seconds`].
+    pub covered_seconds: Option<u64>,
 }
 
 /// The cluster's numbers of troubled devices, and the waves that need attention.
@@ -146,6 +156,9 @@ pub struct TroubleSummary {
     /// while it is 0, because the command line of 0.5.0 cannot read that state.
     pub counts: Vec<TroubleCount>,
     pub waves: Vec<Wave>,
+    /// The time for which all lost devices are known, because a node forgets its losses when it
+    /// restarts. `None` if that is the whole 7 days.
+    pub covered_seconds: Option<u64>,
     pub unreachable: Vec<Unreachable>,
 }
 
@@ -219,6 +232,7 @@ impl DeviceState {
             Self::Withheld => "withheld",
             Self::Throttled => "throttled",
             Self::Failing => "failing",
+            Self::Silent => "silent",
         }
     }
 }

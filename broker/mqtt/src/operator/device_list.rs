@@ -1,12 +1,14 @@
-//! Lists sessions together with their waiting messages and their last disconnects. The messages are
-//! counted for each request, so the list is current but a page is bounded in time.
+//! Lists sessions together with their waiting messages, last disconnects and troubles. The messages
+//! are counted for each request, so the list is current but a page is bounded in time.
 
 use std::time::Duration;
 
+use futures_util::future::join;
 use mainstem_broker_core::{
     Caller,
     query::{
         common::{Error, Page, Paging},
+        name_search::NameSearch,
         page::{self, Collector, Range, Scan},
     },
 };
@@ -36,7 +38,7 @@ pub(crate) struct DeviceSearch {
 }
 
 /// Lists this node's MQTT sessions for one page of the device list, each with the count of waiting
-/// messages. The last disconnects are added later.
+/// messages. The last disconnects and the troubles are added later.
 pub(super) async fn here(
     sessions: &SessionAdmin,
     search: DeviceSearch,
@@ -66,7 +68,8 @@ pub(super) async fn here(
     let mut collector = Collector::new(range.limit);
     while let Some(id) = ids.next().await.filter(|id| id.starts_with(&of.prefix)) {
         let mut device = None;
-        if let Some(view) = sessions.view(&id, scope)
+        if of.search.finds(&id)
+            && let Some(view) = sessions.view(&id, scope)
             && let session = view.session()
             && is_selected(&of, &session)
         {
@@ -77,6 +80,7 @@ pub(super) async fn here(
                 session,
                 waiting: Some(waiting),
                 last_disconnect: None,
+                trouble: None,
             });
         }
 
@@ -119,16 +123,18 @@ impl MqttAdmin {
                         session,
                         waiting: None,
                         last_disconnect: None,
+                        trouble: None,
                     })
                 }));
             }
             let limit = range.limit;
+            let search = of.search.clone();
             let request = Request::Devices(DeviceSearch {
                 of,
                 only_waiting,
                 range,
             });
-            Ok(self.device_page(caller, request, limit).await)
+            Ok(self.device_page(caller, request, &search, limit).await)
         })
     }
 
@@ -146,13 +152,16 @@ impl MqttAdmin {
         paging: &'a Paging,
     ) -> BoxFuture<'a, Result<Page<ListedDevice>, Error>> {
         Box::pin(async move {
-            let search = DeviceSearch {
+            let search = of.search.clone();
+            let wanted = DeviceSearch {
                 of,
                 only_waiting,
                 range: paging.range()?,
             };
-            let request = Request::DevicesAt(AddressPattern::parse(address)?, search);
-            Ok(self.device_page(caller, request, paging.limit).await)
+            let request = Request::DevicesAt(AddressPattern::parse(address)?, wanted);
+            Ok(self
+                .device_page(caller, request, &search, paging.limit)
+                .await)
         })
     }
 
@@ -160,6 +169,7 @@ impl MqttAdmin {
         &self,
         caller: &Caller,
         request: Request,
+        search: &NameSearch,
         limit: usize,
     ) -> Page<ListedDevice> {
         let scans = self.ask_all(request).await.of(|answer| match answer {
@@ -167,7 +177,17 @@ impl MqttAdmin {
             _ => None,
         });
         let mut page = page::merge(scans, limit);
-        self.add_last_disconnects(&mut page.items).await;
+        page.items
+            .retain(|device| search.finds(&device.session.client_id));
+
+        // Both questions are asked at once, so that a silent node costs one timeout.
+        let ids = page.items.iter().map(|one| one.session.client_id.clone());
+        let judging = Box::pin(self.troubles_of(caller, ids.collect()));
+        let (troubles, ()) = join(judging, self.add_last_disconnects(&mut page.items)).await;
+        for (device, trouble) in page.items.iter_mut().zip(troubles) {
+            device.trouble = trouble;
+        }
+
         let sight = self.sight(caller);
         for device in &mut page.items {
             sight.hide_will(&mut device.session);

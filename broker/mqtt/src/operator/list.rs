@@ -93,6 +93,10 @@ pub(super) async fn sessions<T: Item>(
     while let Some(id) = ids.next().await {
         let mut decoded = 0;
         let select = || {
+            if !of.search.finds(&id) {
+                return None;
+            }
+
             let session = sessions.view(&id, scope)?.session();
             if !session.online {
                 decoded = session.subscriptions;

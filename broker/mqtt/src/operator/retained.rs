@@ -9,13 +9,14 @@ use mainstem_broker_core::{
     query::{
         common::{Binary, Error, Page, Paging, Unreachable},
         fanout::Answers,
+        name_search::NameSearch,
         page::{self, Collector, EXAMINED_MAX},
     },
 };
 use mainstem_broker_mapping::{MessageProperties, QoS, sparkplug};
 use mainstem_broker_mqtt_base::{Publish, PublishError};
 use mainstem_broker_mqtt_retained::RetainedEntry;
-use mainstem_broker_security::Operation;
+use mainstem_broker_security::{MqttRights, Operation};
 use mainstem_env::BoxFuture;
 
 use super::{AdminParts, MqttAdmin, check_filter, check_topic};
@@ -25,7 +26,7 @@ use crate::{
     mqtt_api::{Message, Properties, Published, Retained},
 };
 
-const INCOMPLETE: &str = "some retained messages are not loaded";
+pub(super) const INCOMPLETE: &str = "some retained messages are not loaded";
 
 pub(super) fn unreadable(error: PublishError) -> Error {
     Error::Unavailable(format!("failed to read retained messages: {error}"))
@@ -55,7 +56,8 @@ impl Retained {
 }
 
 impl MqttAdmin {
-    /// The retained messages that `filter` matches and `caller` may describe, by topic.
+    /// The retained messages that `filter` matches, `search` finds and `caller` may describe, by
+    /// topic.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad filter, limit or cursor.
@@ -63,6 +65,7 @@ impl MqttAdmin {
         &'a self,
         caller: &'a Caller,
         filter: &'a str,
+        search: &'a NameSearch,
         paging: &'a Paging,
     ) -> BoxFuture<'a, Result<Page<Retained>, Error>> {
         Box::pin(async move {
@@ -80,7 +83,9 @@ impl MqttAdmin {
                 // page follows.
                 let found = parts
                     .retained
-                    .page(filter, after.as_deref(), range.limit + 1)
+                    .page_where(filter, after.as_deref(), range.limit + 1, |topic| {
+                        search.finds(topic)
+                    })
                     .await
                     .map_err(unreadable)?;
 
@@ -212,41 +217,53 @@ impl MqttAdmin {
                     return self.clear_certificate(caller, &entry).await;
                 }
             }
-            let clear = Publish {
-                topic: name.to_owned(),
-                payload: Bytes::new(),
-                qos: QoS::AtLeastOnce,
-                retain: true,
-                packet_id: 0,
-                properties: MessageProperties::default(),
-            };
-            let published = self.store(caller, clear).await?;
+            let published = self.publish_clear(caller, name).await?;
             self.audit(caller, "delete-retained", "mqtt", name);
             Ok(published)
         })
     }
 
+    /// Publishes the empty retained message that clears the topic `name`.
+    pub(super) async fn publish_clear(
+        &self,
+        caller: &Caller,
+        name: &str,
+    ) -> Result<Published, Error> {
+        let clear = Publish {
+            topic: name.to_owned(),
+            payload: Bytes::new(),
+            qos: QoS::AtLeastOnce,
+            retain: true,
+            packet_id: 0,
+            properties: MessageProperties::default(),
+        };
+        self.store(caller, clear).await
+    }
+
+    /// Whether `rights` allow publishing the birth of the certificate `name`.
+    pub(super) fn may_clear_certificate(&self, rights: &MqttRights, name: &str) -> bool {
+        let image = self.0.core.image();
+        let may_write = sparkplug::birth_of(name).is_some_and(|birth| {
+            rights.may_write(birth, self.0.router.planned_route(&image, birth))
+        });
+        may_write && !rights.denies(Operation::Write, name)
+    }
+
     /// Clears a certificate, if `caller` may publish its birth.
-    async fn clear_certificate(
+    pub(super) async fn clear_certificate(
         &self,
         caller: &Caller,
         certificate: &RetainedEntry,
     ) -> Result<Published, Error> {
         let parts = &self.0;
         let name = &*certificate.topic;
-        if let Some(rules) = &parts.rules {
-            let rights = rules.compile(caller);
-            let image = parts.core.image();
-            let may_write = sparkplug::birth_of(name).is_some_and(|birth| {
-                rights.may_write(birth, parts.router.planned_route(&image, birth))
-            });
-            if !may_write || rights.denies(Operation::Write, name) {
-                rules.audit_denial(caller, "write", name);
-                let principal = &caller.principal;
-                let text =
-                    format!("{principal} is not allowed to publish this certificate's birth");
-                return Err(Error::Denied(text));
-            }
+        if let Some(rules) = &parts.rules
+            && !self.may_clear_certificate(&rules.compile(caller), name)
+        {
+            rules.audit_denial(caller, "write", name);
+            let principal = &caller.principal;
+            let text = format!("{principal} is not allowed to publish this certificate's birth");
+            return Err(Error::Denied(text));
         }
 
         let cleared = parts.retained.clear_certificate(certificate).await;
@@ -262,7 +279,7 @@ impl MqttAdmin {
         })
     }
 
-    async fn retained_entry(&self, name: &str) -> Result<RetainedEntry, Error> {
+    pub(super) async fn retained_entry(&self, name: &str) -> Result<RetainedEntry, Error> {
         let parts = &self.0;
         let is_complete = self.load_retained(name).await;
         let page = parts.retained.page(name, None, 1).await;

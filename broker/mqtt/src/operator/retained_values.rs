@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use mainstem_broker_core::{
     Caller,
-    query::common::{Binary, Error, Page, Paging},
+    query::{
+        common::{Binary, Error, Page, Paging},
+        name_search::NameSearch,
+    },
 };
 use mainstem_env::BoxFuture;
 
@@ -26,10 +29,11 @@ impl MqttAdmin {
         &'a self,
         caller: &'a Caller,
         filter: &'a str,
+        search: &'a NameSearch,
         paging: &'a Paging,
     ) -> BoxFuture<'a, Result<Page<RetainedValue>, Error>> {
         Box::pin(async move {
-            let page = self.retained(caller, filter, paging).await?;
+            let page = self.retained(caller, filter, search, paging).await?;
             let mut items = Vec::new();
             for listed in &page.items {
                 items.extend(self.retained_value(caller, &listed.topic).await?);
@@ -83,7 +87,7 @@ impl MqttAdmin {
         })
     }
 
-    /// Counts the retained messages that `filter` matches and `caller` may describe.
+    /// Counts the retained messages that `filter` matches, `search` finds and `caller` may describe.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad filter.
@@ -91,12 +95,13 @@ impl MqttAdmin {
         &'a self,
         caller: &'a Caller,
         filter: &'a str,
+        search: &'a NameSearch,
     ) -> BoxFuture<'a, Result<MessageCount, Error>> {
         Box::pin(async move {
             check_filter(filter)?;
             let is_loaded = self.load_retained(filter).await;
             let sight = self.sight(caller);
-            let is_shown = |name: &str| sight.shows(name);
+            let is_shown = |name: &str| search.finds(name) && sight.shows(name);
             let mut steps_left = COUNT_STEPS_MAX;
             let mut count = self.count_matching(filter, is_shown, &mut steps_left).await;
             count.complete &= is_loaded;

@@ -7,6 +7,7 @@ use mainstem_broker_core::{
     Caller, ErrorCode,
     query::{
         common::Error,
+        name_search::NameSearch,
         page::{Collector, Item, Range, Scan},
     },
 };
@@ -130,6 +131,7 @@ impl Operator {
     ) -> Result<Scan<Snapshot>, Error> {
         let groups = unchecked(self.0.broker.groups());
         let asker = caller.clone();
+        let search = NameSearch::from(search);
         let list = move || {
             let mut listed = groups.list(&asker, &[], &[])?;
             listed.retain(|entry| {
@@ -137,7 +139,7 @@ impl Operator {
                     .after
                     .as_ref()
                     .is_none_or(|after| entry.group > *after);
-                is_left && entry.group.contains(&search)
+                is_left && search.finds(&entry.group)
             });
             listed.sort_unstable_by(|one, other| one.group.cmp(&other.group));
             Ok(listed)
@@ -238,6 +240,7 @@ impl Operator {
             protocol_type: protocol_type.to_owned(),
             members,
             lag: None,
+            lost: 0,
             lag_time: None,
             last_commit_ms: None,
             uncommitted_partitions: None,

@@ -31,6 +31,9 @@ pub(crate) struct Selection {
     /// Only those whose client id starts with this.
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
+    /// Only those whose client id contains this, in any case.
+    #[arg(long, value_name = "TEXT")]
+    search: Option<String>,
     /// Only those of this user (without `User:`).
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
@@ -44,7 +47,7 @@ pub(crate) struct Selection {
 #[derive(Debug, Default, PartialEq, Eq, Args)]
 struct SessionSelection {
     /// Only those for which messages wait. With `--online false`, the offline devices that have
-    /// commands waiting. A pipe and --json get the counts only with this flag or --address.
+    /// a backlog. A pipe and --json get the counts only with this flag or --address.
     #[arg(long)]
     waiting: bool,
     /// Only those at this IP address, which may have a port, or at the addresses that start with
@@ -217,11 +220,14 @@ fn device_row(device: &ListedDevice) -> String {
         u32::MAX => "never".to_owned(),
         seconds => readable_duration(Duration::from_secs(seconds.into())),
     };
+    let trouble = device.trouble.as_ref().map(|verdict| verdict.state.name());
     format!(
-        "client_id={} online={} waiting={} offline_since={} disconnect_reason={} user={} node={} \
-         subscriptions={} in_flight={} expiry={expiry} expires_at={} awaiting_release={} will={}",
+        "client_id={} online={} trouble={} waiting={} offline_since={} disconnect_reason={} \
+         user={} node={} subscriptions={} in_flight={} expiry={expiry} expires_at={} \
+         awaiting_release={} will={}",
         escape::value(&session.client_id),
         session.online,
+        optional(trouble),
         number(waiting),
         time(session.offline_since_ms),
         disconnect_reason(device),
@@ -284,6 +290,7 @@ impl Selection {
         let (limit, cursor) = position;
         SessionsQuery {
             prefix: self.prefix.clone(),
+            search: self.search.clone(),
             user: self.user.clone(),
             online: self.online.map(|online| online.to_string()),
             limit,
@@ -332,6 +339,7 @@ impl SessionSelection {
         let sessions = self.clients.query(position);
         let devices = DevicesQuery {
             prefix: sessions.prefix.clone(),
+            search: sessions.search.clone(),
             user: sessions.user.clone(),
             online: sessions.online.clone(),
             waiting: self.waiting.then(|| true.to_string()),

@@ -35,7 +35,7 @@ pub(crate) use self::{consume::SubscribeArguments, create::rename_topic_configs}
 pub(crate) enum TopicAction {
     /// List the topics, by name.
     List {
-        /// Only topics whose name contains this text.
+        /// Only topics whose name contains this text, in any case.
         #[arg(long, value_name = "TEXT")]
         search: Option<String>,
         /// Include the broker's internal topics.

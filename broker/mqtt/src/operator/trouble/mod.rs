@@ -10,6 +10,7 @@ mod inquiry;
 mod lost_gauge;
 pub(super) mod node;
 mod reasons;
+mod silent;
 mod summary;
 mod verdict;
 
@@ -34,8 +35,8 @@ use self::{
 };
 use super::{MqttAdmin, check_client_id, sight::VisibleTopics};
 use crate::mqtt_api::{
-    AccessFailures, ConnectionEnd, DeviceState, Diagnosis, Presence, TroubleSelection,
-    TroubledDevice, TroubledPage,
+    AccessFailures, ConnectionEnd, DeviceState, DeviceVerdict, Diagnosis, Presence,
+    TroubleSelection, TroubledDevice, TroubledPage,
 };
 
 /// The number of suspects that are examined for one page.
@@ -76,6 +77,16 @@ fn hide_filters(sight: &VisibleTopics<'_>, evidence: &mut Evidence) {
     evidence
         .subscriptions
         .retain(|subscription| !subscription.filter.is_empty());
+}
+
+fn cut_to_limit(page: &mut Page<TroubledDevice>, limit: usize) {
+    if page.items.len() > limit {
+        page.items.truncate(limit);
+        page.next = page
+            .items
+            .last()
+            .map(|last| page::encode_cursor(&last.client_id));
+    }
 }
 
 impl MqttAdmin {
@@ -147,13 +158,30 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<TroubledPage, Error>> {
         Box::pin(async move {
             let mut inquiry = Inquiry::new(self)?;
+            if let Some(seconds) = of.silent_seconds {
+                let mut page = self
+                    .silent_page(&mut inquiry, of, seconds.get(), paging)
+                    .await?;
+                page.unreachable = inquiry.unreachable;
+                return Ok(TroubledPage {
+                    page,
+                    evicted: false,
+                    covered_seconds: None,
+                });
+            }
+
             let mut page = self.troubled_page(&mut inquiry, caller, of, paging).await?;
-            let incomplete = inquiry.totals().await.incomplete;
-            let evicted = incomplete
-                .into_iter()
-                .any(|state| of.state.is_none_or(|wanted| wanted == state));
+            let totals = inquiry.totals().await;
+            let evicted = totals
+                .incomplete
+                .iter()
+                .any(|state| of.state.is_none_or(|wanted| wanted == *state));
             page.unreachable = inquiry.unreachable;
-            Ok(TroubledPage { page, evicted })
+            Ok(TroubledPage {
+                page,
+                evicted,
+                covered_seconds: totals.covered_seconds(),
+            })
         })
     }
 
@@ -178,11 +206,7 @@ impl MqttAdmin {
             prefix: of.prefix.clone(),
             range,
         };
-        let scans = inquiry.ask(request).await.of(|answer| match answer {
-            TroubleAnswer::Suspects(scan) => Some(scan),
-            _ => None,
-        });
-        let suspects = page::merge(scans, SUSPECTS_PER_PAGE).filter_map(|suspect| Some(suspect.0));
+        let suspects = inquiry.suspects(request, of).await;
         let found = inquiry.evidence(suspects.items.clone(), false).await;
 
         let sight = self.sight(caller);
@@ -210,14 +234,32 @@ impl MqttAdmin {
         if !outdated.is_empty() {
             inquiry.ask(TroubleRequest::Forget(outdated)).await;
         }
-        if page.items.len() > paging.limit {
-            page.items.truncate(paging.limit);
-            page.next = page
-                .items
-                .last()
-                .map(|last| page::encode_cursor(&last.client_id));
-        }
+        cut_to_limit(&mut page, paging.limit);
         Ok(page)
+    }
+
+    /// Returns the verdict on each of the client ids that is in trouble, in the same order. The list
+    /// is empty below feature level 5.
+    pub(super) async fn troubles_of(
+        &self,
+        caller: &Caller,
+        client_ids: Vec<String>,
+    ) -> Vec<Option<DeviceVerdict>> {
+        let Ok(mut inquiry) = Inquiry::new(self) else {
+            return Vec::new();
+        };
+        let found = inquiry.evidence(client_ids, false).await;
+
+        let sight = self.sight(caller);
+        let now_ms = self.0.core.env.wall_ms();
+        let verdicts = found.into_iter().map(|mut evidence| {
+            hide_filters(&sight, &mut evidence);
+            let verdict = verdict::decide(&evidence, now_ms);
+            DeviceState::ALL_TROUBLES
+                .contains(&verdict.state)
+                .then_some(verdict)
+        });
+        verdicts.collect()
     }
 
     /// Takes a device whose session was deleted off the lists of troubled devices.
