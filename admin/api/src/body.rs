@@ -12,7 +12,7 @@ use mainstem_env::{Env, MemoryKind, MemoryLease};
 use mainstem_net::{ByteBudget, ByteLease};
 use serde::de::DeserializeOwned;
 
-use super::reply::Rejection;
+use super::{parse_errors, reply::Rejection};
 
 /// The maximum size of a body about one user, quota, ban or client.
 pub(super) const BODY_BYTES_MAX: usize = 1 << 20;
@@ -51,12 +51,14 @@ pub(super) fn parse<T: DeserializeOwned>(json: &[u8], values_max: usize) -> Resu
     if values > values_max {
         return Err(Rejection::TooManyValues(values_max));
     }
+
+    let explained = |error| invalid(parse_errors::of_body(json, &error));
     // An error of serde quotes a misplaced string whole, at up to six times its size. So the shape is
     // checked without the long strings first.
     if !long_strings.is_empty() {
-        serde_json::from_slice::<T>(&masked(json, long_strings)).map_err(invalid)?;
+        serde_json::from_slice::<T>(&masked(json, long_strings)).map_err(explained)?;
     }
-    serde_json::from_slice(json).map_err(invalid)
+    serde_json::from_slice(json).map_err(explained)
 }
 
 /// Counts the items of all lists and the fields of all objects, and finds the ranges of the long
@@ -186,11 +188,15 @@ mod tests {
         let parsed: (String, String) = parse(&json, 2).expect("valid");
         assert_eq!(parsed.0, long);
 
-        let error = parse::<(u8, String)>(&json, 2).expect_err("no number");
-        assert!(error.to_string().contains("\"VeryLongText\", expected u8"));
+        let error = parse::<((), String)>(&json, 2).expect_err("not null");
+        assert!(
+            error
+                .to_string()
+                .contains("\"VeryLongText\", expected unit")
+        );
 
-        let error = parse::<(String, u8)>(&json, 2).expect_err("no number");
-        let plain = serde_json::from_slice::<(String, u8)>(&json).expect_err("no number");
+        let error = parse::<(String, ())>(&json, 2).expect_err("not null");
+        let plain = serde_json::from_slice::<(String, ())>(&json).expect_err("not null");
         assert_eq!(error.to_string(), format!("invalid body: {plain}"));
     }
 }

@@ -9,7 +9,7 @@ use serde::{
 };
 use serde_json::{Map, Value};
 
-use super::reply::Rejection;
+use super::{parse_errors, reply::Rejection};
 
 /// The parameters of a listing with a search.
 #[derive(Deserialize)]
@@ -26,8 +26,12 @@ pub(super) fn parsed<T>(name: &str, text: Option<String>) -> Result<Option<T>, R
 where
     T: FromStr<Err: Display>,
 {
-    let value = text.map(|text| text.parse()).transpose();
-    value.map_err(|error| Rejection::Invalid(format!("invalid {name}: {error}")))
+    let value = text.map(|text| text.parse::<T>()).transpose();
+    value.map_err(|error| {
+        let error = error.to_string();
+        let reason = parse_errors::of_parameter(&error);
+        Rejection::Invalid(format!("invalid {name}: {reason}"))
+    })
 }
 
 pub(super) fn paging(limit: Option<String>, cursor: Option<String>) -> Result<Paging, Rejection> {

@@ -1,17 +1,27 @@
 //! The routes under `/quotas`, which also work without security.
 
-use std::net::IpAddr;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use axum::response::Response;
 use mainstem_broker::security::{
     AdminError, EntityName, QuotaChange, QuotaEntity, QuotaKey, Quotas,
 };
+use serde::Deserialize;
+use serde_json::Value;
 
 use super::{
-    api::{Entity, EntityQuotas, RemoveQuotas},
+    api::{Entity, EntityQuotas, RemoveQuotas, quota_value},
     call::{BODY_BYTES_MAX, Call},
     reply::{Rejection, Reply, as_json},
 };
+
+/// The body of `POST /quotas/set`: [`EntityQuotas`], whose values may also be texts with a unit.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SetQuotas {
+    entity: Entity,
+    quotas: BTreeMap<QuotaKey, Value>,
+}
 
 pub(super) fn list(call: &Call) -> Reply {
     let all = quotas_of(call)?
@@ -27,16 +37,23 @@ pub(super) fn list(call: &Call) -> Reply {
 /// Sets quotas, and responds with all quotas that the entity then has.
 pub(super) async fn set(mut call: Call) -> Reply {
     let quotas = quotas_of(&call)?;
-    let body: EntityQuotas = call.json(BODY_BYTES_MAX).await?;
+    let body: SetQuotas = call.json(BODY_BYTES_MAX).await?;
     let entity = parse(body.entity)?;
     if body.quotas.is_empty() {
         return Err(Rejection::Invalid("no quota to set".to_owned()));
     }
-    let changes = body
-        .quotas
-        .into_iter()
-        .map(|(key, value)| change(&entity, key, Some(value)));
-    quotas.alter(&call.caller, changes.collect()).await?;
+
+    let mut changes = Vec::new();
+    for (key, value) in body.quotas {
+        let limit = match value {
+            Value::String(text) => quota_value(key, &text),
+            other => other.as_f64().ok_or("the value must be a number"),
+        };
+        let limit =
+            limit.map_err(|reason| Rejection::Invalid(format!("`{}`: {reason}", key.name())))?;
+        changes.push(change(&entity, key, Some(limit)));
+    }
+    quotas.alter(&call.caller, changes).await?;
     Ok(shown(&quotas, &entity))
 }
 

@@ -8,7 +8,7 @@ use mainstem_broker_core::{
 };
 use mainstem_metadata::{Command, security::SecurityState};
 
-use crate::{AdminError, Audit, BanTarget, check_may_change};
+use crate::{AdminError, Audit, BanTarget, Subject, check_may_change};
 
 /// The maximum length of a banned name, which is the most that MQTT allows in a user name or a
 /// client id.
@@ -75,6 +75,27 @@ impl Bans {
         let image = self.core.image();
         let until_ms = image.security.bans.get(&BanTarget::User(name.to_owned()));
         until_ms.is_some_and(|until_ms| is_in_force(*until_ms, self.core.env.wall_ms()))
+    }
+
+    /// The ban that keeps `subject` out, if there is one.
+    pub fn ban_of(&self, subject: &Subject) -> Option<BanTarget> {
+        let name = subject.principal.name();
+        if name == self.core.config.security.bootstrap_user {
+            return None;
+        }
+
+        let image = self.core.image();
+        let now_ms = self.core.env.wall_ms();
+        let client_id = subject.client_id.as_deref();
+        let targets = [
+            Some(BanTarget::User(name.to_owned())),
+            client_id.map(|id| BanTarget::Client(id.to_owned())),
+            subject.host.map(BanTarget::Ip),
+        ];
+        targets.into_iter().flatten().find(|target| {
+            let until_ms = image.security.bans.get(target);
+            until_ms.is_some_and(|until_ms| is_in_force(*until_ms, now_ms))
+        })
     }
 
     /// The bans in force.

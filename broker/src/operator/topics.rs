@@ -8,6 +8,7 @@ use mainstem_broker_core::{
     partition::maintenance::disk_share,
     query::{
         common::{Error, Page, Paging},
+        name_search::NameSearch,
         page::{self, EXAMINED_MAX},
     },
     rights::op,
@@ -84,6 +85,7 @@ pub(super) fn config(entry: ConfigEntry) -> Config {
         value,
         source: source.to_owned(),
         doc: entry.doc.to_owned(),
+        overrides: Vec::new(),
     }
 }
 
@@ -188,8 +190,8 @@ fn history(record: &PartitionRecord) -> Option<Segment> {
 }
 
 impl Operator {
-    /// Returns the topics that `caller` may describe and whose name contains `search`, sorted by
-    /// name.
+    /// Returns the topics that `caller` may describe and whose name contains `search` in any case,
+    /// sorted by name.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad limit or cursor.
@@ -203,9 +205,10 @@ impl Operator {
         let image = self.core().image();
         let range = paging.range()?;
         let from = range.after.map_or(Bound::Unbounded, Bound::Excluded);
+        let search = NameSearch::new(search);
         let is_wanted = |topic: &&Arc<metadata::Topic>| {
             (with_internal || !topic.internal)
-                && topic.name.contains(search)
+                && search.finds(&topic.name)
                 && self.allows(caller, Operation::Describe, Resource::Topic(&topic.name))
         };
 

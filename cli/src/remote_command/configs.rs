@@ -65,7 +65,17 @@ fn line(config: &Config) -> String {
     let name = escape::value(&config.name);
     let source = escape::value(&config.source);
     let value = optional(config.display.as_deref().or(config.value.as_deref()));
-    format!("config={name} value={value} source={source}")
+    let line = format!("config={name} value={value} source={source}");
+    if config.overrides.is_empty() {
+        return line;
+    }
+
+    let overrides: Vec<_> = config
+        .overrides
+        .iter()
+        .map(|own| format!("{}:{}", own.node, own.display))
+        .collect();
+    format!("{line} overrides={}", escape::value(&overrides.join(",")))
 }
 
 /// Gives a terminal the units of a group's configs. Each config has the unit of the broker config

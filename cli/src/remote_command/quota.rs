@@ -8,7 +8,6 @@ use mainstem_broker::security::{EntityName, QuotaEntity, QuotaKey};
 use mainstem_process::escape;
 
 use super::{Action, CommandError, client::Client, options::ConnectionOptions, output, spelling};
-use crate::units;
 
 /// The name of the default entity, as Kafka's tools print it.
 pub(super) const DEFAULT_NAME: &str = "<default>";
@@ -74,14 +73,7 @@ fn key(name: &str) -> Result<QuotaKey, String> {
 pub(super) fn key_and_value(text: &str) -> Result<(QuotaKey, f64), String> {
     let (name, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     let key = key(name)?;
-    let value = match (value.parse::<f64>(), key) {
-        (Ok(number), _) if number.is_finite() => number,
-        (_, QuotaKey::ProducerByteRate | QuotaKey::ConsumerByteRate) => {
-            units::bytes::<u64>(value)? as f64
-        }
-        _ => return Err("the value must be a number".to_owned()),
-    };
-    Ok((key, value))
+    Ok((key, api::quota_value(key, value)?))
 }
 
 fn line(EntityQuotas { entity, quotas }: &EntityQuotas) -> String {

@@ -41,7 +41,7 @@ def test_a_long_list_is_rejected_before_it_is_allocated(broker, path, body, stat
 @pytest.mark.parametrize(
     ("path", "body", "reason"),
     [
-        ("mqtt/publish", b'{"topic":"t/a","qos":"%s"}', b"expected u8"),
+        ("mqtt/publish", b'{"topic":"t/a","qos":"%s"}', b"`qos` must be"),
         ("mqtt/publish", b'{"%s":1}', b"unknown field"),
         ("mqtt/publish", b'{"payload":"%s"}', b"unknown variant"),
         ("records/produce", b'{"topic":"t","records":["%s"]}', b"invalid type"),

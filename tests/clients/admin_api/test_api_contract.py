@@ -156,12 +156,14 @@ def walk_mqtt(api):
         api.get("/mqtt/retained/show", topic="pumps/2")
         assert api.get("/mqtt/top/devices", window_ms=100)["items"]
         api.get("/mqtt/top/topics")
+        assert api.post("/mqtt/retained/delete-matching", filter="pumps/#", dry_run=True)["messages"] == 1
         api.post("/mqtt/retained/delete", topic="pumps/2")
         api.post("/mqtt/publish", topic="$delayed/3600/pumps/2", payload={"text": "on"})
         api.post("/mqtt/delayed/cancel", id=api.items("/mqtt/delayed")[0]["id"])
         assert api.post("/mqtt/rebalance", run=1)["nodes"]
         api.post("/mqtt/clients/kick", client_id="pump")
     assert any(event["message"] for event in api.get("/mqtt/traces/events", id=trace)["items"])
+    assert [one["id"] for one in api.get("/mqtt/traces")["items"]] == [trace]
     api.post("/mqtt/traces/stop", id=trace)
     api.post("/mqtt/sessions/delete", client_id="pump")
 
@@ -215,6 +217,7 @@ def walk_links(api):
     assert api.post_status("/links/skip", name="up") == 409
     assert api.post_status("/links/skip", name="up", topic="up/a", all=True) == 409
     assert api.post_status("/links/retry", name="up", topic="up/a") == 409
+    assert api.post("/links/rewind", name="up", to_ms=0)["records"] == 0
     for change in ("resume", "retry", "pause", "remove"):
         api.post(f"/links/{change}", name="up")
 

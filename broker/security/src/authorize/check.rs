@@ -9,7 +9,7 @@ use mainstem_broker_mapping::{
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 
 use super::{ANY_QOS, Authorizer, MqttRights, Resource, Subject, rights::Verdict, routing::SYS};
-use crate::{Acl, Operation};
+use crate::{Acl, FILTER_PREFIX, Operation};
 
 /// The target of a `mainstem acl check`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,7 +115,13 @@ impl Authorizer {
         match replay::parse_subscription(text).map(|(_, filter)| filter) {
             None => Decision::denied("not a valid MQTT topic filter"),
             Some(ParsedFilter::Shared { group, filter }) => {
-                Decision::of(rights.share(group, filter, ANY_QOS))
+                match (rights.share(group, filter, ANY_QOS), rights.join(group)) {
+                    (Verdict::NoRule, Verdict::NoRule) => Decision::denied(format!(
+                        "no ACL allows Read on the group {FILTER_PREFIX}{group}, which a shared \
+                         subscription needs besides Read on its filter"
+                    )),
+                    (verdict, _) => Decision::of(verdict),
+                }
             }
             Some(ParsedFilter::Plain(name)) if topic::is_legal_name(name) => {
                 let name = match mapping::sparkplug::birth_of(name) {

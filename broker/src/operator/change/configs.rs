@@ -22,7 +22,7 @@ use super::{
 };
 use crate::operator::{
     Operator,
-    api::Config,
+    api::{Config, ConfigOverride},
     rpc::{Answer, unexpected},
     topics::{config, count_choices_as_own},
 };
@@ -250,7 +250,11 @@ impl Operator {
         self.authorize(caller, Operation::DescribeConfigs, Resource::Cluster)?;
         let Some(node) = node else {
             let entries = self.config_entries(&ConfigResource::Broker(String::new()))?;
-            return Ok(entries.into_iter().map(config).collect());
+            let mut configs: Vec<_> = entries.into_iter().map(config).collect();
+            for config in &mut configs {
+                config.overrides = self.overrides(&config.name);
+            }
+            return Ok(configs);
         };
         match self.ask_broker(node, Task::DescribeOwnConfigs).await? {
             Answer::Configs(configs) => Ok(configs),
@@ -277,13 +281,38 @@ impl Operator {
             },
             None => {
                 let resource = ConfigResource::Broker(String::new());
-                Box::pin(self.edit_configs(resource, edit)).await?
+                let names: Vec<_> = edit.values.keys().cloned().collect();
+                let mut altered = Box::pin(self.edit_configs(resource, edit)).await?;
+                for name in names {
+                    for ConfigOverride { node, display } in self.overrides(&name) {
+                        let note = format!("node {node} keeps its own {name} of {display}");
+                        altered.notes.push(note);
+                    }
+                }
+                altered
             }
         };
         if !altered.dry_run {
             self.audit(caller, "alter-configs", Resource::Cluster);
         }
         Ok(altered)
+    }
+
+    /// Returns the nodes that have their own value of the broker config `name`.
+    fn overrides(&self, name: &str) -> Vec<ConfigOverride> {
+        let image = self.core().image();
+        image
+            .per_broker_configs
+            .iter()
+            .filter(|(node, _)| image.brokers.contains_key(*node))
+            .filter_map(|(node, configs)| {
+                let value = configs.get(name)?;
+                Some(ConfigOverride {
+                    node: node.0,
+                    display: readable_value(name, value).unwrap_or_else(|| value.clone()),
+                })
+            })
+            .collect()
     }
 
     /// Sends a config task to `node`, because only a node knows its own configuration file.
