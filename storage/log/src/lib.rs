@@ -69,8 +69,8 @@ pub use integrity::digest::{CHUNK_BYTES, SegmentHasher};
 pub use log::Log;
 pub use options::LogOptions;
 pub use partition::append::{
-    Ack, Append, AppendTicket, Appended, BURST_BYTES_MAX, Doubt, Qos2Id, ReplicaAppend,
-    VerificationGuard,
+    Ack, Append, AppendTicket, Appended, BACKDATE_BIT, BURST_BYTES_MAX, Doubt, Qos2Id,
+    ReplicaAppend, VerificationGuard,
 };
 pub use partition::append_chain::AppendChain;
 pub use partition::change_feed::ChangeFeed;
@@ -94,5 +94,8 @@ pub use select::{BatchSource, DictionarySource, LabelFilters, SegmentView, Selec
 
 /// The name of the header that holds a QoS 2 record's identity. The value is [`Qos2Id::to_header`].
 pub const QOS2_HEADER: &str = "mqtt.qos2";
+/// The name of the header that marks a record which a rewound link has sent again. Such a record may
+/// be older than its key's present value, so compaction keeps that value too.
+pub const RESENT_HEADER: &str = "mainstem-resent";
 pub use shard::activity::{IoCounts, ShardActivity};
 pub use shard::inbox::ROLL_STALL_MAX;

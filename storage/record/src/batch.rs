@@ -115,7 +115,7 @@ pub struct BatchHeader {
     pub last_offset_delta: i32,
     /// The base of the records' timestamp deltas.
     pub base_timestamp: TimestampMs,
-    /// The largest timestamp of the records.
+    /// The largest timestamp of the records. A backdated record counts with its arrival.
     pub max_timestamp: TimestampMs,
     /// The producer, or [`ProducerId::NONE`].
     pub producer_id: ProducerId,

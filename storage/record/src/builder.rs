@@ -3,11 +3,13 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::backdated;
 use crate::batch::{
     Attributes, BATCH_HEADER_BYTES, BatchError, BatchHeader, LOG_OVERHEAD_BYTES, seal,
 };
 use crate::compression::{Codec, Compression, compress_into};
 use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, TimestampMs};
+use crate::records::age_header;
 use crate::varint::{read_varint, varint_bytes, varlong_bytes, write_varint, write_varlong};
 
 /// The largest batch that the length field can express.
@@ -287,6 +289,15 @@ impl BatchBuilder {
         for record in records.iter() {
             self.push_encoding(attributes, timestamp, record);
         }
+    }
+
+    /// Appends a record that has arrived at `arrival`, and dates it back by the value of its
+    /// [`AGE_HEADER`](crate::AGE_HEADER). `record` is the bytes of an [`EncodedRecord`].
+    pub fn push_backdated(&mut self, attributes: u8, arrival: TimestampMs, record: &[u8]) {
+        let age_ms = backdated::age_ms(age_header(record));
+        let timestamp = TimestampMs(arrival.0.saturating_sub_unsigned(age_ms));
+        self.push_encoding(attributes, timestamp, record);
+        self.max_timestamp = self.max_timestamp.max(arrival);
     }
 
     fn push_encoding(&mut self, attributes: u8, timestamp: TimestampMs, record: &[u8]) {

@@ -13,6 +13,7 @@
 //! parsers never read beyond the available bytes, and the caller caps decompression.
 
 mod attributes;
+mod backdated;
 pub mod batch;
 pub mod builder;
 pub mod compression;
@@ -27,6 +28,7 @@ mod repack;
 pub mod retain;
 pub mod varint;
 
+pub use backdated::AGE_HEADER;
 pub use batch::{
     Attributes, BATCH_HEADER_BYTES, BatchError, BatchHeader, Batches, LOG_OVERHEAD_BYTES,
     TimestampType, check_stored, stamp, stamp_committed, stamp_log_append_time,

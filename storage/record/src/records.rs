@@ -13,6 +13,7 @@ use std::borrow::Cow;
 
 use thiserror::Error;
 
+use crate::backdated::{self, AGE_HEADER};
 use crate::batch::{BATCH_HEADER_BYTES, BatchError, BatchHeader, TimestampType, whole};
 use crate::compression::{Codec, decompress, decompress_own};
 use crate::frame_mark::FrameMark;
@@ -95,6 +96,9 @@ pub struct RecordView<'a> {
     pub offset: Offset,
     /// The record's own timestamp, or the batch's timestamp under `LogAppendTime`.
     pub timestamp: TimestampMs,
+    /// The time at which a backdated record arrived at this cluster; see [`AGE_HEADER`]. Any other
+    /// record has its timestamp here.
+    pub arrival: TimestampMs,
     /// `None` is a null key.
     pub key: Option<&'a [u8]>,
     /// `None` is a null value, which marks a tombstone.
@@ -250,11 +254,17 @@ impl<'a> RecordIter<'a> {
 
         let key = take_nullable(&mut fields)?;
         let value = take_nullable(&mut fields)?;
-        let headers = Headers::take(&mut fields)?;
+        let (headers, age) = Headers::take(&mut fields)?;
         if !fields.is_empty() {
             return Err(RecordError::RecordTrailing {
                 bytes: fields.len(),
             });
+        }
+
+        let timestamp = self.timestamp(timestamp_delta);
+        let mut arrival = timestamp;
+        if age.is_some() && backdated::may_be_in(self.header.attributes) {
+            arrival.0 = timestamp.0.saturating_add_unsigned(backdated::age_ms(age));
         }
 
         self.rest = input;
@@ -262,7 +272,8 @@ impl<'a> RecordIter<'a> {
         Ok(RecordView {
             attributes,
             offset: self.header.base_offset.plus(i64::from(delta)),
-            timestamp: self.timestamp(timestamp_delta),
+            timestamp,
+            arrival,
             key,
             value,
             headers,
@@ -324,20 +335,26 @@ impl std::iter::FusedIterator for RecordIter<'_> {}
 // === impl Headers ===
 
 impl<'a> Headers<'a> {
-    /// Takes count and headers off the front of `input`; checks each, keeps the bytes.
-    fn take(input: &mut &'a [u8]) -> Result<Self, RecordError> {
+    /// Takes count and headers off the front of `input`; checks each, keeps the bytes. Also returns
+    /// the value of [`AGE_HEADER`], which spares every reader a second pass.
+    fn take(input: &mut &'a [u8]) -> Result<(Self, Option<&'a [u8]>), RecordError> {
         let announced = read_varint(input)?;
         let count = usize::try_from(announced)
             .ok()
             .filter(|count| *count <= input.len() / HEADER_BYTES_MIN)
             .ok_or(RecordError::HeaderCount(announced))?;
         let start = *input;
+        let mut age = None;
         for _ in 0..count {
-            take_bytes(input)?;
-            take_nullable(input)?;
+            let name = take_bytes(input)?;
+            let value = take_nullable(input)?;
+            if name == AGE_HEADER.as_bytes() {
+                age = value;
+            }
         }
+
         let bytes = start.get(..start.len() - input.len()).unwrap_or_default();
-        Ok(Self { count, bytes })
+        Ok((Self { count, bytes }, age))
     }
 
     /// Returns the number of headers, counting each repeat of a name.
@@ -379,6 +396,13 @@ impl<'a> Headers<'a> {
         }
         found
     }
+}
+
+/// Returns the value of [`AGE_HEADER`] in the bytes of an [`EncodedRecord`](crate::EncodedRecord).
+pub(crate) fn age_header(mut encoding: &[u8]) -> Option<&[u8]> {
+    take_nullable(&mut encoding).ok()?;
+    take_nullable(&mut encoding).ok()?;
+    Headers::take(&mut encoding).ok()?.1
 }
 
 // === reading fields ===

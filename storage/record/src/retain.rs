@@ -96,9 +96,9 @@ impl RetainedBatch {
             if self.delete_horizon.is_none() {
                 self.base_timestamp = record.timestamp;
             }
-            self.max_timestamp = record.timestamp;
+            self.max_timestamp = record.arrival;
         } else {
-            self.max_timestamp = self.max_timestamp.max(record.timestamp);
+            self.max_timestamp = self.max_timestamp.max(record.arrival);
         }
 
         let timestamp_delta = record.timestamp.0.wrapping_sub(self.base_timestamp.0);

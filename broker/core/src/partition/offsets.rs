@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_log::{Ends, Partition};
+use mainstem_log::{Ends, Partition, Sought};
 use mainstem_metadata::{Command, PartitionRecord, ProposeError};
 use mainstem_record::{LeaderEpoch, Offset, PartitionIndex, TimestampMs};
 use tokio::sync::Notify;
@@ -145,7 +145,8 @@ impl FetchPath {
         let found = match query {
             OffsetQuery::MaxTimestamp => self.routing.max_timestamp(&partition).await,
             OffsetQuery::Timestamp(at_least) => {
-                self.routing.find_timestamp(&partition, at_least).await
+                let sought = Sought::AtLeast(at_least);
+                self.routing.find_first(&partition, sought).await
             }
             OffsetQuery::LatestTiered => {
                 let last = record.tiered_range().map(|range| range.end.plus(-1));

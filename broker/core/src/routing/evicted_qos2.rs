@@ -67,7 +67,7 @@ impl Routing {
         };
         let ends = partition.ends();
         let from = if partition.may_have_evicted_qos2() {
-            self.offset_in(&partition, since)
+            self.offset_in(&partition, self.arrival(since))
                 .await?
                 .min(ends.committed_end)
         } else {

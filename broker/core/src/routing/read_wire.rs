@@ -7,6 +7,7 @@
 //!                version, 2, the same for `read_committed`     -> version, answer
 //!                version, 3, partition, timestamp              -> version, answer
 //!                version, 4, partition                         -> version, committed end, open transactions
+//!                version, 8, partition, time of arrival        -> version, answer
 //! FETCH stream   version, partition, from (a tail request)     -> version, partition, found, answer
 //! answer         ends, next, [stable end, aborted transactions,] records
 //! ```
@@ -17,7 +18,7 @@
 //! The fields in brackets belong to version 2, which is sent only if those fields carry
 //! information. Like question 2, that requires a transaction, and so feature level 2. Question 3 is
 //! asked for MQTT replays, which need that level too. Question 4 needs level 3, and each
-//! transaction in the answer is a producer id and a first offset.
+//! transaction in the answer is a producer id and a first offset. Question 8 needs level 8.
 
 use bytes::{Bytes, BytesMut};
 use mainstem_log::{AbortedTransaction, Chunk, Ends};
@@ -36,8 +37,10 @@ const TRANSACTIONS_VERSION: u8 = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadRequest {
     Ends(PartitionId),
-    /// The answer's `next` is the result of [`crate::core::Core::offset_at`] for this time.
+    /// The answer's `next` is the result of [`crate::core::Core::leader_offset_at`] for this time.
     OffsetAt(PartitionId, TimestampMs),
+    /// The answer's `next` is the result of [`crate::core::Core::arrived_since`] for this time.
+    ArrivedSince(PartitionId, TimestampMs),
     /// This request has a separate answer format: see [`super::open_transactions`].
     OpenTransactions(PartitionId),
     Read {
@@ -77,6 +80,7 @@ layout! {
             as [partition, from, bytes_max],
         3 => OffsetAt(partition, at_least),
         4 => OpenTransactions(partition),
+        8 => ArrivedSince(partition, since),
     }
     struct AbortedTransaction { producer_id, first_offset, last_offset }
 }
@@ -89,6 +93,7 @@ impl ReadRequest {
         match self {
             Self::Ends(partition)
             | Self::OffsetAt(partition, _)
+            | Self::ArrivedSince(partition, _)
             | Self::OpenTransactions(partition)
             | Self::Read { partition, .. } => partition,
         }

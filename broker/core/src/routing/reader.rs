@@ -4,7 +4,8 @@
 use std::{sync::Arc, time::Duration};
 
 use mainstem_env::BoxFuture;
-use mainstem_log::{Chunk, Ends, Partition, Read, ReadError, Subscription};
+use mainstem_log::{Chunk, Ends, Partition, Read, ReadError, Sought, Subscription};
+use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 use tokio::sync::Notify;
 
@@ -191,19 +192,27 @@ impl Routing {
         Ok(self.leader_ends(id).await?.committed_end)
     }
 
-    /// Returns the offset of the first record with a timestamp of `at_least` or later, or the
-    /// committed end if there is none. Returns `None` if the look-up is not possible now. Needs
-    /// feature level 2.
+    /// Returns the criterion for the first record that has arrived at `since` or later. Below
+    /// feature level 8 no record is backdated, and other nodes may not know the criterion.
+    pub(crate) fn arrival(&self, since: TimestampMs) -> Sought {
+        if self.node.image().feature_level < FeatureLevel::V8 {
+            return Sought::AtLeast(since);
+        }
+        Sought::ArrivedSince(since)
+    }
+
+    /// Returns the offset of the first record that is new enough, or the committed end if there is
+    /// none. Returns `None` if the look-up is not possible now. Needs feature level 2.
     pub(crate) fn offset_at(
         self: &Arc<Self>,
         id: PartitionId,
-        at_least: TimestampMs,
+        sought: Sought,
     ) -> BoxFuture<'_, Option<Offset>> {
         Box::pin(async move {
             if let Some(here) = self.reader(id).ok()?.local() {
-                return self.offset_in(here, at_least).await;
+                return self.offset_in(here, sought).await;
             }
-            self.leader_offset_at(id, at_least).await
+            self.leader_offset_at(id, sought).await
         })
     }
 
@@ -211,14 +220,17 @@ impl Routing {
     pub(crate) fn leader_offset_at(
         &self,
         id: PartitionId,
-        at_least: TimestampMs,
+        sought: Sought,
     ) -> BoxFuture<'_, Option<Offset>> {
         Box::pin(async move {
             match self.leader(id) {
-                Leader::Here(partition) => self.offset_in(&partition, at_least).await,
+                Leader::Here(partition) => self.offset_in(&partition, sought).await,
                 Leader::At(leader) => {
-                    let answer = self.ask(leader, ReadRequest::OffsetAt(id, at_least)).await;
-                    answer.map(|answer| answer.next)
+                    let request = match sought {
+                        Sought::ArrivedSince(since) => ReadRequest::ArrivedSince(id, since),
+                        _ => ReadRequest::OffsetAt(id, sought.floor()),
+                    };
+                    self.ask(leader, request).await.map(|answer| answer.next)
                 }
                 Leader::Nobody | Leader::Unknown => None,
             }
@@ -226,13 +238,9 @@ impl Routing {
     }
 
     /// Like [`Self::offset_at`], but searches the local replica.
-    pub(super) async fn offset_in(
-        &self,
-        here: &Partition,
-        at_least: TimestampMs,
-    ) -> Option<Offset> {
+    pub(super) async fn offset_in(&self, here: &Partition, sought: Sought) -> Option<Offset> {
         let end = here.ends().committed_end;
-        let found = self.find_timestamp(here, at_least).await.ok()?;
+        let found = self.find_first(here, sought).await.ok()?;
         Some(found.map_or(end, |(offset, _)| offset.min(end)))
     }
 

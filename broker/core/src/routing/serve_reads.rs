@@ -3,10 +3,10 @@
 use std::sync::{Arc, Weak};
 
 use mainstem_env::MemoryKind;
-use mainstem_log::{Partition, Read, ReadError};
+use mainstem_log::{Partition, Read, ReadError, Sought};
 use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{Rejection, Service};
-use mainstem_record::Offset;
+use mainstem_record::{Offset, PartitionId};
 
 use super::{
     Leader, Routing,
@@ -31,6 +31,16 @@ pub(super) fn serve(routing: &Arc<Routing>) {
             serve_tails::serve(routing, stream).await;
         })
         .serve_on(&routing.node, Service::FETCH);
+}
+
+/// Answers a look-up by time.
+async fn first_offset(routing: &Routing, id: PartitionId, sought: Sought) -> Reply {
+    let partition = routing.node.log.partition(id).ok_or_else(not_here)?;
+    let offset = routing
+        .offset_in(&partition, sought)
+        .await
+        .ok_or_else(|| Code::ReadFailed.with("read failed"))?;
+    Ok(Answer::empty(partition.ends(), offset).encode())
 }
 
 async fn reply(routing: Weak<Routing>, call: Incoming) -> Reply {
@@ -63,12 +73,10 @@ async fn reply(routing: Weak<Routing>, call: Incoming) -> Reply {
             _ => Err(not_here()),
         },
         ReadRequest::OffsetAt(id, at_least) => {
-            let partition = routing.node.log.partition(id).ok_or_else(not_here)?;
-            let offset = routing
-                .offset_in(&partition, at_least)
-                .await
-                .ok_or_else(|| Code::ReadFailed.with("read failed"))?;
-            Ok(Answer::empty(partition.ends(), offset).encode())
+            first_offset(&routing, id, Sought::AtLeast(at_least)).await
+        }
+        ReadRequest::ArrivedSince(id, since) => {
+            first_offset(&routing, id, Sought::ArrivedSince(since)).await
         }
         ReadRequest::Read {
             partition,

@@ -74,10 +74,7 @@ impl<H: RepairHost> Repair<H> {
     ) -> Result<TimeFound, ReadError> {
         let segment = self.sealed(id, from, |_, record| record.id == segment)?;
         let highest = segment.max_timestamp;
-        if let Sought::AtLeast(at_least) = sought
-            && highest != TimestampMs::NONE
-            && highest < at_least
-        {
+        if highest != TimestampMs::NONE && highest < sought.floor() {
             return Ok(None);
         }
         let from = from.max(segment.base);
@@ -213,13 +210,9 @@ pub(super) fn fits(
     sought: Sought,
     found: TimeFound,
 ) -> bool {
-    let at_least = match sought {
-        Sought::AtLeast(at_least) => at_least,
-        Sought::Highest => TimestampMs(i64::MIN),
-    };
     found.is_none_or(|(offset, timestamp)| {
         let within = from <= offset && segment.end.is_some_and(|end| offset < end);
-        within && timestamp >= at_least
+        within && timestamp >= sought.floor()
     })
 }
 

@@ -164,6 +164,7 @@ layout! {
         9 => Forget,
         12 => Verify,
         16 => ChunkSlice { number, position, bytes_max },
+        17 => Time { from, sought: Sought::ArrivedSince(time) } as [from, time],
     } else kind => WireError::Kind(kind);
     struct Compacted { by, image, base, end, first_epoch, epoch, digest }
     enum CopyAnswer {

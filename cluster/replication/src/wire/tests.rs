@@ -259,6 +259,7 @@ proptest! {
             Asked::Chunk { number: credit },
             Asked::Batches { from: at, bytes_max: credit },
             Asked::Time { from: at, sought: Sought::AtLeast(TimestampMs(position as i64)) },
+            Asked::Time { from: at, sought: Sought::ArrivedSince(TimestampMs(position as i64)) },
             Asked::Time { from: at, sought: Sought::Highest },
             Asked::Stage(compacted),
             Asked::Forget,

@@ -22,6 +22,11 @@ use crate::{
 /// The largest total size of the records of an [`Append::Burst`]: four reads of a connection.
 pub const BURST_BYTES_MAX: usize = 64 << 10;
 
+/// The bit of an append's attributes with which the log dates each record back by the value of its
+/// [`AGE_HEADER`](mainstem_record::AGE_HEADER), from feature level 8. The append's timestamp is the
+/// arrival. The bit is not stored, because some Kafka clients fail on it.
+pub const BACKDATE_BIT: u8 = 1 << 2;
+
 /// One append.
 #[derive(Debug)]
 pub enum Append {

@@ -297,9 +297,24 @@ impl Partition {
         at_least: TimestampMs,
         from: Offset,
     ) -> BoxFuture<'_, Result<TimeFound, ReadError>> {
-        Box::pin(
-            async move { time::find(&self.inner.shared, &self.inner.tools, at_least, from).await },
-        )
+        self.find_first(Sought::AtLeast(at_least), from)
+    }
+
+    /// As [`Partition::find_timestamp`], for [`Sought::AtLeast`] or [`Sought::ArrivedSince`].
+    ///
+    /// # Errors
+    /// The same as for [`Partition::find_timestamp`].
+    pub fn find_first(
+        &self,
+        sought: Sought,
+        from: Offset,
+    ) -> BoxFuture<'_, Result<TimeFound, ReadError>> {
+        Box::pin(time::find(
+            &self.inner.shared,
+            &self.inner.tools,
+            sought,
+            from,
+        ))
     }
 
     /// Finds the readable record with the highest timestamp. Among equal timestamps, the first

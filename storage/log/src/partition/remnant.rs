@@ -208,7 +208,9 @@ impl Prefix {
             for (_, batch) in chunk.batches.into_iter().flat_map(Batches::new).flatten() {
                 let found = find_in_batch(&batch, sought, from..self.end, limit);
                 match (found.ok_or(io::ErrorKind::InvalidData)?, sought) {
-                    (found @ Some(_), Sought::AtLeast(_)) => return Ok(found),
+                    (found @ Some(_), Sought::AtLeast(_) | Sought::ArrivedSince(_)) => {
+                        return Ok(found);
+                    }
                     (found, _) if found.map(|record| record.1) > best.map(|record| record.1) => {
                         best = found
                     }

@@ -34,6 +34,9 @@ pub type TimeFound = Option<(Offset, TimestampMs)>;
 pub enum Sought {
     /// The first record with a timestamp of at least this value.
     AtLeast(TimestampMs),
+    /// As [`Sought::AtLeast`], but a backdated record counts with its arrival, also in the result.
+    /// Other nodes know this from feature level 8.
+    ArrivedSince(TimestampMs),
     /// The record with the highest timestamp. Among equal timestamps, the first record.
     Highest,
 }
@@ -59,18 +62,18 @@ struct Range {
 pub(super) async fn find(
     shared: &Arc<SharedPartition>,
     tools: &Tools,
-    at_least: TimestampMs,
+    sought: Sought,
     from: Offset,
 ) -> Result<TimeFound, ReadError> {
     let found = search(shared, tools, from, move |files, chain, range| {
         for segment in chain {
             if !segment.held {
-                if segment.may_reach(at_least) {
+                if segment.may_reach(sought.floor()) {
                     return Err(not_held(segment));
                 }
                 continue;
             }
-            if let Some(found) = find_in(files, segment, at_least, range)? {
+            if let Some(found) = find_in(files, segment, sought, range)? {
                 return Ok(Some(found));
             }
         }
@@ -129,7 +132,7 @@ pub(super) async fn find_in_sealed(
     };
     let files = tools.files.clone();
     blocking(tools, move || match sought {
-        Sought::AtLeast(at_least) => find_in(&files, &segment, at_least, range),
+        Sought::AtLeast(_) | Sought::ArrivedSince(_) => find_in(&files, &segment, sought, range),
         Sought::Highest => max_in(&files, &segment, None, range),
     })
     .await
@@ -191,13 +194,14 @@ async fn search_once<T: Send + 'static>(
     blocking(tools, move || look(&files, &chain, range)).await
 }
 
-/// The first record of the range with a timestamp of at least `at_least`.
+/// The first record of the range that is new enough.
 fn find_in(
     files: &Files,
     segment: &Segment,
-    at_least: TimestampMs,
+    sought: Sought,
     range: Range,
 ) -> Result<TimeFound, ReadError> {
+    let at_least = sought.floor();
     if segment.state.read().max_timestamp < at_least {
         return Ok(None);
     }
@@ -206,7 +210,7 @@ fn find_in(
         if header.max_timestamp < at_least {
             return Ok(None);
         }
-        first_in(batch, at_least, range)
+        first_in(batch, sought, range)
     })
 }
 
@@ -226,12 +230,12 @@ fn max_in(
     }
 
     let whole = range.start <= segment.base && end.is_some_and(|end| end <= range.end);
-    if whole && let Some(found) = find_in(files, segment, highest, range)? {
+    if whole && let Some(found) = find_in(files, segment, Sought::AtLeast(highest), range)? {
         return Ok(Some(found));
     }
 
-    // Part of the segment is outside the range, and may hold the highest timestamp. Scan every
-    // batch in the range.
+    // The highest timestamp may be outside the range, or be the arrival of a backdated record. Scan
+    // every batch in the range.
     let mut top: TimeFound = None;
     let start = segment.base.max(range.start);
     let at_least = TimestampMs(i64::MIN);
@@ -327,7 +331,7 @@ pub fn find_in_batch(
         decompressed_bytes_max,
     };
     match sought {
-        Sought::AtLeast(at_least) => first_in(batch, at_least, range).ok(),
+        Sought::AtLeast(_) | Sought::ArrivedSince(_) => first_in(batch, sought, range).ok(),
         Sought::Highest => max_of(batch, range).ok(),
     }
 }
@@ -347,12 +351,16 @@ fn unpack(
 }
 
 /// The first record of a batch that is in the range and new enough.
-fn first_in(batch: &[u8], at_least: TimestampMs, range: Range) -> Result<TimeFound, BadBatch> {
+fn first_in(batch: &[u8], sought: Sought, range: Range) -> Result<TimeFound, BadBatch> {
     let (_turn, records) = unpack(batch, range)?;
     for record in records.iter() {
         let record = record.map_err(|_| BadBatch)?;
-        if record.timestamp >= at_least && range.holds(record.offset) {
-            return Ok(Some((record.offset, record.timestamp)));
+        let time = match sought {
+            Sought::ArrivedSince(_) => record.arrival,
+            Sought::AtLeast(_) | Sought::Highest => record.timestamp,
+        };
+        if time >= sought.floor() && range.holds(record.offset) {
+            return Ok(Some((record.offset, time)));
         }
     }
     Ok(None)
@@ -370,6 +378,18 @@ fn max_of(batch: &[u8], range: Range) -> Result<TimeFound, BadBatch> {
         }
     }
     Ok(top)
+}
+
+// === impl Sought ===
+
+impl Sought {
+    /// The lowest max timestamp of a batch or a segment that may hold the record.
+    pub fn floor(self) -> TimestampMs {
+        match self {
+            Self::AtLeast(time) | Self::ArrivedSince(time) => time,
+            Self::Highest => TimestampMs(i64::MIN),
+        }
+    }
 }
 
 // === impl Range ===

@@ -3,11 +3,11 @@
 use std::{io::IoSlice, sync::Arc};
 
 use mainstem_env::{Fs, MemFs, OpenMode};
-use mainstem_log::{Flush, LogOptions, ReadError};
-use mainstem_record::{Codec, Offset, TimestampMs, TimestampType};
+use mainstem_log::{Ack, Append, BACKDATE_BIT, Flush, LogOptions, ReadError, Sought};
+use mainstem_record::{AGE_HEADER, Codec, Offset, TimestampMs, TimestampType};
 
 use crate::support::{
-    append, batch_of, options, partition_id, read_batches, run, segment_spec, spec, start,
+    append, batch_of, encoded, options, partition_id, read_batches, run, segment_spec, spec, start,
 };
 
 #[test]
@@ -67,6 +67,46 @@ fn timestamps_are_found_exactly_inside_compressed_batches() {
             let highest = partition.max_timestamp().await.unwrap();
             assert_eq!(highest.here, expected);
         }
+    });
+}
+
+#[test]
+fn backdated_records_are_found_by_timestamp_and_by_arrival() {
+    run(async {
+        let fs: Arc<dyn Fs> = Arc::new(MemFs::new());
+        let (log, _events) = start(&fs, options()).await;
+        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        for (arrival, age) in [(1000, "900"), (2000, "1700"), (3000, "2800")] {
+            let record = Append::Record {
+                record: encoded(b"v", &[(AGE_HEADER.as_bytes(), Some(age.as_bytes()))]),
+                attributes: BACKDATE_BIT,
+                timestamp: TimestampMs(arrival),
+                qos2: None,
+                ack: Ack::Durable,
+            };
+            partition.append(record).await.unwrap().await.unwrap();
+        }
+        let sealed = partition.seal_begin().await.unwrap();
+        let next = segment_spec(1, sealed.end.0);
+        partition.seal_commit(next).await.unwrap();
+
+        // The segment ages from the last arrival.
+        assert_eq!(sealed.max_timestamp, TimestampMs(3000));
+        let at = |offset, time| Some((Offset(offset), TimestampMs(time)));
+        for (sought, expected) in [
+            (Sought::AtLeast(TimestampMs(150)), at(1, 300)),
+            (Sought::AtLeast(TimestampMs(301)), None),
+            (Sought::ArrivedSince(TimestampMs(301)), at(0, 1000)),
+            (Sought::ArrivedSince(TimestampMs(2001)), at(2, 3000)),
+        ] {
+            let found = partition.find_first(sought, Offset::ZERO).await;
+            assert_eq!(found, Ok(expected), "{sought:?}");
+        }
+        assert_eq!(partition.max_timestamp().await.unwrap().here, at(1, 300));
+
+        let batches = read_batches(&partition, Offset(0), 1000).await.unwrap();
+        let stored = mainstem_record::records(&batches[0].1, 1000).unwrap();
+        assert_eq!(stored.iter().next().unwrap().unwrap().attributes, 0);
     });
 }
 

@@ -1,9 +1,9 @@
 //! Merging MQTT batches, and cutting them apart again.
 
 use mainstem_record::{
-    Attributes, BatchBuilder, BatchError, BatchHeader, BatchOptions, Codec, LeaderEpoch, Offset,
-    ProducerId, RepackOptions, Repacker, TimestampMs, TimestampType, check_stored, clip, records,
-    stamp, stamp_log_append_time,
+    AGE_HEADER, Attributes, BatchBuilder, BatchError, BatchHeader, BatchOptions, Codec,
+    EncodedRecord, LeaderEpoch, Offset, ProducerId, RepackOptions, Repacker, TimestampMs,
+    TimestampType, check_stored, clip, records, stamp, stamp_log_append_time,
 };
 
 const LIMIT: usize = 1 << 20;
@@ -130,4 +130,29 @@ fn clip_keeps_exactly_the_offsets_asked_for() {
         let wanted = &view(&small)[from as usize..end as usize];
         assert_eq!(view(&[part.to_vec()]), wanted);
     }
+}
+
+#[test]
+fn a_backdated_record_keeps_its_arrival_only_in_an_mqtt_batch_with_create_time() {
+    let record = EncodedRecord::new(None, None, [(AGE_HEADER.as_bytes(), Some(&b"900"[..]))]);
+    let backdated = |options| {
+        let mut builder = BatchBuilder::new(options);
+        builder.push_backdated(0, TimestampMs(1000), record.bytes());
+        builder.finish().expect("a batch").to_vec()
+    };
+    let times = |batch: &[u8]| {
+        let opened = records(batch, LIMIT).expect("records");
+        let first = opened.iter().next().expect("one").expect("a record");
+        let max = opened.header().max_timestamp;
+        (first.timestamp.0, first.arrival.0, max.0)
+    };
+
+    let mut batch = backdated(mqtt(Codec::None));
+    assert_eq!(times(&batch), (100, 1000, 1000));
+    let merged = repacked(std::slice::from_ref(&batch), Codec::Gzip);
+    assert_eq!(times(&merged[0]), (100, 1000, 1000));
+
+    stamp_log_append_time(&mut batch, TimestampMs(2000));
+    assert_eq!(times(&batch), (2000, 2000, 2000));
+    assert_eq!(times(&backdated(BatchOptions::default())).1, 100);
 }

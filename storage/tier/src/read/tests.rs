@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstem_log::{
-    Ack, Append, Commit, Flush, Log, LogOptions, Partition, PartitionSettings, PartitionSpec, Read,
-    Role, SegmentSpec, Sought,
+    Ack, Append, BACKDATE_BIT, Commit, Flush, Log, LogOptions, Partition, PartitionSettings,
+    PartitionSpec, Read, Role, SegmentSpec, Sought,
 };
 use mainstem_record::{
-    BatchBuilder, Batches, Codec, LeaderEpoch, Offset, SegmentId, TimestampMs, TimestampType,
-    check_stored,
+    AGE_HEADER, BatchBuilder, Batches, Codec, EncodedRecord, LeaderEpoch, Offset, SegmentId,
+    TimestampMs, TimestampType, check_stored,
 };
 use uuid::Uuid;
 
@@ -60,6 +60,16 @@ async fn open(log: &Log) -> Partition {
 
 /// `segments` has the size and the timestamp of each record.
 async fn stored(segments: &[Vec<(usize, i64)>]) -> Stored {
+    stored_as(segments, |(size, timestamp)| {
+        let (mut builder, value) = (BatchBuilder::default(), vec![7; size]);
+        builder.push_record(0, TimestampMs(timestamp), None, Some(&value), []);
+        let (batch, ack) = (builder.finish().unwrap().freeze(), Ack::Durable);
+        Append::Batch { batch, ack }
+    })
+    .await
+}
+
+async fn stored_as<T: Copy>(segments: &[Vec<T>], append_of: impl Fn(T) -> Append) -> Stored {
     let world = World::new();
     let (env, registry) = (&world.env, prometheus::Registry::new());
     let options = LogOptions {
@@ -70,11 +80,8 @@ async fn stored(segments: &[Vec<(usize, i64)>]) -> Stored {
     let (log, _events) = Log::start(env.clone(), options, &registry).await.unwrap();
     let (partition, mut sealed) = (open(&log).await, Vec::new());
     for (number, records) in segments.iter().enumerate() {
-        for (size, timestamp) in records {
-            let (mut builder, value) = (BatchBuilder::default(), vec![7; *size]);
-            builder.push_record(0, TimestampMs(*timestamp), None, Some(&value), []);
-            let (batch, ack) = (builder.finish().unwrap().freeze(), Ack::Durable);
-            let ticket = partition.append(Append::Batch { batch, ack }).await;
+        for record in records {
+            let ticket = partition.append(append_of(*record)).await;
             ticket.unwrap().await.unwrap();
         }
         let end = partition.seal_begin().await.unwrap().end;
@@ -257,6 +264,31 @@ async fn times_are_found_from_the_log_start_on() {
     assert_eq!(stored.find(Sought::Highest, 0).await, Some((0, 90)));
     assert_eq!(stored.find(Sought::Highest, 1).await, Some((4, 50)));
     assert_eq!(stored.find(Sought::Highest, 6).await, Some((7, 50)));
+}
+
+#[tokio::test]
+async fn backdated_records_are_found_by_timestamp_and_by_arrival() {
+    let segments = [
+        vec![(1000, "900")],
+        vec![(2000, "1700")],
+        vec![(3000, "2800")],
+    ];
+    let stored = stored_as(&segments, |(arrival, age)| Append::Record {
+        record: EncodedRecord::new(None, None, [(AGE_HEADER.as_bytes(), Some(age.as_bytes()))]),
+        attributes: BACKDATE_BIT,
+        timestamp: TimestampMs(arrival),
+        qos2: None,
+        ack: Ack::Durable,
+    })
+    .await;
+
+    let time = TimestampMs(150);
+    assert_eq!(stored.find(Sought::AtLeast(time), 0).await, Some((1, 300)));
+    assert_eq!(
+        stored.find(Sought::ArrivedSince(time), 0).await,
+        Some((0, 1000))
+    );
+    assert_eq!(stored.find(Sought::Highest, 0).await, Some((1, 300)));
 }
 
 #[tokio::test]

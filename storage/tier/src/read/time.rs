@@ -33,7 +33,7 @@ impl Reader {
         Box::pin(async move {
             let mut from = search.offsets.start;
             let manifest = self.manifest(of, from).await?;
-            if let Sought::AtLeast(at_least) = search.sought {
+            if let Sought::AtLeast(at_least) | Sought::ArrivedSince(at_least) = search.sought {
                 while let Some(entry) = manifest.at_time(at_least, from, self).await?
                     && entry.base < search.offsets.end
                 {
@@ -45,13 +45,26 @@ impl Reader {
                 return Ok(None);
             }
             let mut best: TimeFound = None;
-            for entry in manifest.highest(from, self).await? {
+            let likeliest = manifest.highest(from, self).await?;
+            for entry in &likeliest {
                 let top = Sought::AtLeast(entry.max_timestamp);
-                let found = match self.find_in(&entry, top, search).await? {
-                    None => self.find_in(&entry, Sought::Highest, search).await?,
+                let found = match self.find_in(entry, top, search).await? {
+                    None => self.find_in(entry, Sought::Highest, search).await?,
                     found => found,
                 };
                 best = higher(best, found);
+            }
+
+            // An entry's highest timestamp may be the arrival of a backdated record, and then
+            // another entry may hold a better one.
+            while let Some((_, top)) = best
+                && let Some(above) = top.0.checked_add(1)
+                && let Some(entry) = manifest.at_time(TimestampMs(above), from, self).await?
+            {
+                if likeliest.iter().all(|searched| searched.base != entry.base) {
+                    best = higher(best, self.find_in(&entry, Sought::Highest, search).await?);
+                }
+                from = entry.end;
             }
             Ok(best)
         })
@@ -66,10 +79,7 @@ impl Reader {
         let segment = self.segment(entry).await?;
         let index = &segment.index;
         let from = search.offsets.start;
-        let mut at_least = match sought {
-            Sought::AtLeast(at_least) => at_least,
-            Sought::Highest => TimestampMs(i64::MIN),
-        };
+        let mut at_least = sought.floor();
         let start = index.by_timestamp(at_least).0.max(index.by_offset(from).0);
 
         let mut cursor = Cursor::new(&self.cache, &segment, Pace::SINGLE);
@@ -91,7 +101,7 @@ impl Reader {
                     .ok_or_else(|| failure(entry, Fault::stopping()))?;
                 best = higher(best, found.ok_or_else(|| cursor.corrupt(position))?);
                 match (best, sought) {
-                    (Some(_), Sought::AtLeast(_)) => break,
+                    (Some(_), Sought::AtLeast(_) | Sought::ArrivedSince(_)) => break,
                     (Some((_, top)), _) => at_least = TimestampMs(top.0.saturating_add(1)),
                     (None, _) => {}
                 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use mainstem_env::{BoxFuture, Pacer};
-use mainstem_log::{Chunk, Ends, Partition, Read, ReadError};
+use mainstem_log::{Chunk, Ends, Partition, Read, ReadError, Sought};
 use mainstem_record::{Offset, PartitionId, TimestampMs, TopicId};
 use tokio::sync::watch;
 
@@ -108,23 +108,33 @@ impl Core {
         self.routing.leader_end(id).await
     }
 
-    /// Returns the offset of the first record with a timestamp of `at_least` or later, or the
-    /// committed end if there is none.
-    pub fn offset_at(
+    /// Returns the offset of the first record that has arrived at `since` or later, or the committed
+    /// end if there is none. A producer's record counts with its timestamp.
+    pub fn arrived_since(
         self: &Arc<Self>,
         id: PartitionId,
-        at_least: TimestampMs,
+        since: TimestampMs,
     ) -> BoxFuture<'_, Option<Offset>> {
-        self.routing.offset_at(id, at_least)
+        self.routing.offset_at(id, self.routing.arrival(since))
     }
 
-    /// Like [`Core::offset_at`], but always asks the leader.
+    /// Like [`Core::arrived_since`], but always asks the leader.
+    pub fn leader_arrived_since(
+        &self,
+        id: PartitionId,
+        since: TimestampMs,
+    ) -> BoxFuture<'_, Option<Offset>> {
+        self.routing
+            .leader_offset_at(id, self.routing.arrival(since))
+    }
+
+    /// Like [`Core::leader_arrived_since`], but goes by the timestamps, as Kafka's `ListOffsets` does.
     pub fn leader_offset_at(
         &self,
         id: PartitionId,
         at_least: TimestampMs,
     ) -> BoxFuture<'_, Option<Offset>> {
-        self.routing.leader_offset_at(id, at_least)
+        self.routing.leader_offset_at(id, Sought::AtLeast(at_least))
     }
 
     /// Returns the leader's current end offsets.

@@ -16,19 +16,17 @@ use crate::{
 // === impl Routing ===
 
 impl Routing {
-    /// Finds the first readable record with a timestamp of at least `at_least`, like
-    /// [`Partition::find_timestamp`]. For locally missing segments, asks other brokers or the
-    /// store.
+    /// Finds the first readable record that is new enough, like [`Partition::find_first`]. For
+    /// locally missing segments, asks other brokers or the store.
     ///
     /// # Errors
     /// The same as for [`Self::read_replica`].
-    pub(crate) async fn find_timestamp(
+    pub(crate) async fn find_first(
         &self,
         here: &Partition,
-        at_least: TimestampMs,
+        sought: Sought,
     ) -> Result<TimeFound, ReadError> {
         let id = here.id();
-        let sought = Sought::AtLeast(at_least);
         let mut from = here.ends().log_start;
         loop {
             let record = self.record_of(id)?;
@@ -37,7 +35,7 @@ impl Routing {
             }
 
             from = from.max(record.local_start());
-            let found = here.find_timestamp(at_least, from).await;
+            let found = here.find_first(sought, from).await;
             let record = self.record_of(id)?;
             if is_only_stored(&record, from) {
                 // Segments have left the chain meanwhile.
@@ -123,7 +121,7 @@ impl Routing {
         sought: Sought,
     ) -> Result<TimeFound, ReadError> {
         let tiered_max = record.tier.as_ref().map(|tier| tier.max_timestamp);
-        if matches!(sought, Sought::AtLeast(at_least) if tiered_max < Some(at_least)) {
+        if sought != Sought::Highest && tiered_max < Some(sought.floor()) {
             return Ok(None);
         }
         let mut from = from.max(record.log_start);

@@ -10,6 +10,7 @@ use mainstem_record::{
 
 use super::{MQTT_BATCH_BYTES_MAX, OpenBatch, SPARE_PART, StagedTicket, Writer};
 use crate::{
+    BACKDATE_BIT,
     error::{AppendError, PartitionError},
     event::RollReason,
     partition::{
@@ -367,9 +368,18 @@ impl Writer {
             base: offset,
         });
 
-        let attributes = work.attributes;
+        let is_backdated = work.attributes & BACKDATE_BIT != 0;
+        let attributes = work.attributes & !BACKDATE_BIT;
         let timestamp = work.timestamp;
         match &work.records {
+            MqttRecords::One(record, _) if is_backdated => {
+                builder.push_backdated(attributes, timestamp, record.bytes());
+            }
+            MqttRecords::Burst(records) if is_backdated => {
+                for record in records.iter() {
+                    builder.push_backdated(attributes, timestamp, record);
+                }
+            }
             MqttRecords::One(record, _) => builder.push(attributes, timestamp, record),
             MqttRecords::Burst(records) => builder.push_all(attributes, timestamp, records),
             MqttRecords::Pair(pair, _) => {
