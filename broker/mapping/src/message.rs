@@ -11,6 +11,10 @@ use crate::{Author, topic::has_control_character};
 /// The bytes that a queued message is charged in addition to its payload, topic and properties.
 pub const QUEUED_OVERHEAD_BYTES: usize = 128;
 
+/// The first byte of stored properties that begin with [`MessageProperties::origin_ms`], from feature
+/// level 8. Others begin with 0 or 1.
+const ORIGIN_TAG: u8 = 2;
+
 /// Quality of service (MQTT 5.0 section 4.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
@@ -35,7 +39,8 @@ pub struct Message {
     /// The properties. `expiry_s` is the published interval, and [`Message::expiry_remaining_s`]
     /// gives the remainder.
     pub properties: MessageProperties,
-    /// The record's timestamp, in milliseconds since the Unix epoch.
+    /// The time of arrival at this cluster, in milliseconds since the Unix epoch. This is the record's
+    /// timestamp, unless the message has a [`MessageProperties::origin_ms`].
     pub timestamp_ms: i64,
     /// The expiry time in milliseconds since the Unix epoch. `None` if the message does not expire.
     pub deadline_ms: Option<i64>,
@@ -87,6 +92,10 @@ impl QoS {
 impl MessageProperties {
     /// Writes the properties in the format of the internal topics.
     pub fn write<'a>(&self, writer: &'a mut Writer) -> &'a mut Writer {
+        if let Some(origin_ms) = self.origin_ms {
+            writer.u8(ORIGIN_TAG).i64(origin_ms);
+        }
+
         writer.optional(self.payload_format, |w, v| {
             w.u8(v);
         });
@@ -111,14 +120,26 @@ impl MessageProperties {
 
     /// Reads what [`Self::write`] wrote.
     pub fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let mut tag = reader.u8()?;
+        let mut origin_ms = None;
+        if tag == ORIGIN_TAG {
+            origin_ms = Some(reader.i64()?);
+            tag = reader.u8()?;
+        }
+        let payload_format = match tag {
+            0 => None,
+            1 => Some(reader.u8()?),
+            _ => return None,
+        };
+
         Some(Self {
-            payload_format: reader.optional(Reader::u8)?,
+            payload_format,
             expiry_s: reader.optional(Reader::u32)?,
             content_type: reader.optional(|r| r.text().map(str::to_owned))?,
             response_topic: reader.optional(|r| r.text().map(str::to_owned))?,
             correlation_data: reader.optional(|r| r.bytes().map(Bytes::copy_from_slice))?,
             user: reader.list(|r| Some((r.text()?.to_owned(), r.text()?.to_owned())))?,
-            origin_ms: None,
+            origin_ms,
         })
     }
 

@@ -4,10 +4,11 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use mainstem_broker_core::{LoginRights, Principal};
-use mainstem_log::{QOS2_HEADER, Qos2Id};
+use mainstem_log::{BACKDATE_BIT, QOS2_HEADER, Qos2Id};
 use mainstem_metadata::mqtt_routes::RoutePattern;
 use mainstem_record::{
-    EncodedRecord, EncodedRecords, FrameMark, PartitionIndex, RecordView, partition_for_key,
+    AGE_HEADER, EncodedRecord, EncodedRecords, FrameMark, PartitionIndex, RecordView,
+    partition_for_key,
 };
 use smallvec::SmallVec;
 
@@ -17,6 +18,7 @@ use crate::{
     header_format::read_number,
     limits::{SHARED_BATCH_BYTES_MAX, SHARED_PAYLOAD_PART},
     properties::{self, Name},
+    resent::RESENT_HEADER,
     sparkplug,
 };
 
@@ -61,6 +63,9 @@ pub struct Encode<'a> {
     pub login_rights: Option<&'a LoginRights>,
     /// The QoS 2 identity.
     pub qos2: Option<Qos2Id>,
+    /// The milliseconds by which the record's timestamp is to precede its arrival. `None` unless a
+    /// link has copied the message.
+    pub age_ms: Option<u64>,
 }
 
 /// The form in which a record holds a message's payload.
@@ -103,7 +108,8 @@ pub fn encode_stored(
         EncodedRecord::new(key, value, headers.iter().copied())
     });
     let retain = if message.retain { RETAIN_BIT } else { 0 };
-    (record, (message.qos as u8) << QOS_SHIFT | retain)
+    let backdate = message.age_ms.map_or(0, |_| BACKDATE_BIT);
+    (record, (message.qos as u8) << QOS_SHIFT | retain | backdate)
 }
 
 /// As [`encode_stored`], for a Sparkplug birth. The record stores the user and the login's rights
@@ -157,6 +163,8 @@ fn with_fields<T>(
         HeaderFormat::OpaqueAsText | HeaderFormat::Text => id.to_text_header().into(),
     });
 
+    let age = message.age_ms.map(|age_ms| age_ms.to_string());
+
     let author = if message.retain { message.user } else { None };
     let author_id = author
         .and_then(|author| author.id)
@@ -199,6 +207,9 @@ fn with_fields<T>(
     });
     if let Some(identity) = &identity {
         headers.push((QOS2_HEADER.as_bytes(), Some(identity)));
+    }
+    if let Some(age) = &age {
+        headers.push((AGE_HEADER.as_bytes(), Some(age.as_bytes())));
     }
     for (name, (_, value)) in names.iter().zip(user) {
         let name = match name {
@@ -326,10 +337,16 @@ impl<'a> View<'a> {
         self.is_mqtt && self.record.attributes & RETAIN_BIT != 0
     }
 
-    /// Whether the record is a decoded Sparkplug metric with a historical value.
+    /// Whether the record tells of the past, and so becomes no last value: it is
+    /// [resent](crate::resent), or is a decoded Sparkplug metric with a historical value.
     pub fn is_historical(&self) -> bool {
         let name = sparkplug::HISTORICAL_HEADER.as_bytes();
-        self.record.headers.last(name).is_some()
+        self.record.headers.last(name).is_some() || self.is_resent()
+    }
+
+    /// Whether a rewound link has sent the record again.
+    pub fn is_resent(&self) -> bool {
+        self.record.headers.last(RESENT_HEADER.as_bytes()).is_some()
     }
 
     /// The client id of the publisher, if the record came by MQTT.
@@ -387,14 +404,18 @@ impl<'a> View<'a> {
         payload: Bytes,
     ) -> (Message, usize) {
         let share = |part: &[u8]| share(source.batch, part);
-        let (properties, dropped) =
+        let (mut properties, dropped) =
             properties::read(&self.record.headers, self.is_mqtt, &payload, share);
+        if self.record.timestamp != self.record.arrival {
+            properties.origin_ms = Some(self.record.timestamp.0);
+        }
+
         let message = Message::new(
             topic.to_owned(),
             payload,
             (self.qos(), self.retain()),
             properties,
-            self.record.timestamp.0,
+            self.record.arrival.0,
         );
         (message, dropped)
     }

@@ -146,6 +146,7 @@ proptest! {
         let message = Encode {
             key: RecordKey::plain(key.as_deref()), payload: &payload, qos, retain, properties: &properties,
             client_id: &client_id, user: None, always_names_user: false, login_rights: None, qos2,
+            age_ms: None,
         };
         let (record, attributes) = encode(&message);
         prop_assert_eq!(attributes & 0b1000_1111, 0, "bits that other readers trip over");
@@ -325,6 +326,7 @@ fn a_device_names_no_schema_of_a_framed_record() {
         always_names_user: false,
         login_rights: None,
         qos2: None,
+        age_ms: None,
     };
     let prefix = &b"\0\0\0\0\x01\0"[..];
     let mark = mainstem_record::FrameMark::new(prefix.len()).expect("a short prefix");
@@ -368,6 +370,7 @@ fn only_the_broker_names_the_user_of_a_message() {
             always_names_user,
             login_rights: None,
             qos2: None,
+            age_ms: None,
         });
         assert_eq!(
             decode(&record, attributes, is_mqtt).0.properties,

@@ -263,7 +263,7 @@ impl TopicChanges {
         since: TimestampMs,
     ) {
         let start = loop {
-            let start = self.core.offset_at(id, since).await;
+            let start = self.core.arrived_since(id, since).await;
             if start.is_some() || self.core.image().partition(id).is_none() {
                 break start;
             }

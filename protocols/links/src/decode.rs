@@ -38,6 +38,8 @@ pub(crate) struct Decoder<'a> {
     is_retained: bool,
     /// Whether the messages that the link itself has stored become items too.
     has_inbound: bool,
+    /// The MQTT messages below this offset are marked as resent.
+    resent_end: Offset,
 }
 
 impl<'a> Decoder<'a> {
@@ -53,6 +55,7 @@ impl<'a> Decoder<'a> {
         Self {
             is_retained: of_mqtt.is_some_and(|(view, topic)| view.retains_last_values(topic)),
             has_inbound: false,
+            resent_end: Offset::ZERO,
             selection,
             image,
             topic: from.topic,
@@ -68,6 +71,12 @@ impl<'a> Decoder<'a> {
     /// Also returns the MQTT messages that the link itself has stored, as [`Item::Retained`].
     pub(crate) fn with_inbound(mut self) -> Self {
         self.has_inbound = true;
+        self
+    }
+
+    /// Marks the MQTT messages below `end` as resent (I-LINK-7).
+    pub(crate) fn resending_below(mut self, end: Offset) -> Self {
+        self.resent_end = end;
         self
     }
 
@@ -131,7 +140,7 @@ impl<'a> Decoder<'a> {
                 self.bytes += body.queued_bytes();
                 let source = self.source(record.offset);
                 self.items
-                    .push(Item::Record(source, record.timestamp.0, body));
+                    .push(Item::Record(source, record.arrival.0, body));
             }
             self.left.start = record.offset.next();
             if self.bytes >= self.bytes_max {
@@ -204,7 +213,11 @@ impl<'a> Decoder<'a> {
 
         let batch = &Bytes::new();
         let (mut message, _) = marks.message(&self.mqtt_topic, &mapping::Source { batch });
-        message.retain |= self.is_retained;
+        message.retain |= self.is_retained && !marks.is_historical();
+        if record.offset < self.resent_end {
+            message.mark_resent();
+        }
+
         let message = Arc::new(message);
         if is_inbound {
             self.bytes += message.queued_bytes();
@@ -224,6 +237,7 @@ fn copy<'r>(record: &RecordView<'r>, mqtt_topic: Option<&'r str>, mark: &'r Mark
     let mark = (MARK_HEADER, Some(mark.as_str().as_bytes()));
     Record {
         key: record.key.map(Bytes::copy_from_slice),
+        age_ms: record.arrival.0.saturating_sub(record.timestamp.0),
         content_bytes: len(record.key) + len(record.value) + header_bytes.sum::<usize>(),
         encoded: EncodedRecord::new(record.key, record.value, headers.chain([mark])),
     }

@@ -13,8 +13,13 @@
 //! `mainstem-link`, and further words of a stamp.
 //!
 //! `AGE` is the milliseconds since the message was first stored, so the two wall clocks need not
-//! agree. `SENT` is the sender's monotonic clock in milliseconds. It shows the receiver how long a
-//! message has waited in the connection's buffers, which `AGE` cannot include.
+//! agree. `SENT` is the sender's uptime in milliseconds. It shows the receiver how long a message
+//! has waited in the connection's buffers, which `AGE` cannot include: a message is late by as much
+//! as it took longer than the fastest one. CONNECT and CONNACK have a stamp too, so that the first
+//! message has a predecessor.
+//!
+//! Once the server has rejected a link's publish, it answers the later ones to that topic with 0x97,
+//! until one has the DUP flag. So the link can send a topic's messages without waiting for each.
 
 use std::{str, time::Duration};
 
@@ -33,12 +38,19 @@ const STAMP: &[u8] = b"mainstem-age";
 
 /// Two monotonic clocks are taken to drift apart by at most one part in this many.
 const DRIFT_PARTS: i64 = 1000;
+/// The delay in transit from which a message is late.
+const LATE_MS: i64 = 1000;
+/// If all messages have been late for this long, the fastest crossing is forgotten. A sender whose
+/// virtual machine was paused would otherwise seem late for hours.
+const LATE_RUN_MS_MAX: i64 = 30_000;
 
 /// What the receiver has learned from a stamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
     /// The time at which the message was first stored, on the receiver's wall clock.
     origin_ms: i64,
+    /// The whole seconds for which the message has waited in transit.
+    delay_s: u32,
 }
 
 /// Reads the stamps of one connection.
@@ -46,20 +58,24 @@ pub struct Stamp {
 pub struct StampReader {
     /// The message that has crossed the connection fastest. `None` before the first stamp.
     fastest: Option<Crossing>,
+    /// The receipt of the first of the late messages that have arrived in a row, up to the last one.
+    late_since_ms: Option<i64>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Crossing {
-    /// The time of receipt, on the receiver's monotonic clock.
+    /// The receiver's uptime at the receipt.
     received_ms: i64,
     /// The time of receipt minus `SENT`: the difference of the clocks, plus the time in transit.
     offset_ms: i64,
 }
 
-/// Adds a link's declaration to a CONNECT, or the server's announcement to a CONNACK.
-pub fn add_handshake(block: &mut PropertyWriter) {
-    // The name and the value are valid strings.
+/// Adds a link's declaration to a CONNECT, or the server's announcement to a CONNACK. No user
+/// property may follow.
+pub fn add_handshake(block: &mut PropertyWriter, uptime: Duration) {
+    // The names and the values are valid strings.
     let _ = block.user(HANDSHAKE, b"1");
+    let _ = block.user(STAMP, format!("0 {}", uptime.as_millis()).as_bytes());
 }
 
 /// Whether a CONNECT has a link's declaration, or a CONNACK the server's announcement.
@@ -67,9 +83,9 @@ pub fn has_handshake(block: &Properties) -> bool {
     block.user_properties().any(|(name, _)| name == HANDSHAKE)
 }
 
-/// Returns the value of the stamp for a message that is sent at the monotonic time `now`.
-pub fn stamp_of(message: &Message, now: Duration, time: &Timeline) -> String {
-    format!("{} {}", message.origin_age_ms(time), now.as_millis())
+/// Returns the value of the stamp for a message that is sent now.
+pub fn stamp_of(message: &Message, uptime: Duration, time: &Timeline) -> String {
+    format!("{} {}", message.origin_age_ms(time), uptime.as_millis())
 }
 
 /// Returns a message's properties with `stamp` behind them. A message that has the most user
@@ -92,11 +108,15 @@ pub fn stamped(properties: &Properties, stamp: &str) -> Properties {
 }
 
 /// As [`properties_up`], and takes off the stamp if [`StampReader::read`] has found one in `block`.
+/// The message's wait in transit counts towards its expiry.
 pub fn unstamped(block: &Properties, stamp: Option<Stamp>) -> MessageProperties {
     let mut properties = properties_up(block);
     if let Some(stamp) = stamp {
         properties.user.pop();
         properties.origin_ms = Some(stamp.origin_ms);
+        if let Some(expiry_s) = &mut properties.expiry_s {
+            *expiry_s = expiry_s.saturating_sub(stamp.delay_s);
+        }
     }
     properties
 }
@@ -104,9 +124,21 @@ pub fn unstamped(block: &Properties, stamp: Option<Stamp>) -> MessageProperties 
 // === impl StampReader ===
 
 impl StampReader {
-    /// Reads the stamp of a PUBLISH that is received at the monotonic time `now` and the wall time
-    /// `wall_ms`. Returns `None` unless the last user property is a valid stamp.
-    pub fn read(&mut self, block: &Properties, now: Duration, wall_ms: i64) -> Option<Stamp> {
+    /// Returns the reader for a connection whose CONNECT or CONNACK has just arrived with `block`.
+    /// Returns `None` if the peer has not declared or announced the extension.
+    pub fn after_handshake(block: &Properties, uptime: Duration) -> Option<Self> {
+        if !has_handshake(block) {
+            return None;
+        }
+
+        let mut reader = Self::default();
+        reader.read(block, uptime, 0);
+        Some(reader)
+    }
+
+    /// Reads the stamp of a PUBLISH that has just arrived. Returns `None` unless the last user
+    /// property is a valid stamp.
+    pub fn read(&mut self, block: &Properties, uptime: Duration, wall_ms: i64) -> Option<Stamp> {
         let (name, value) = block.user_properties().last()?;
         if name != STAMP {
             return None;
@@ -116,19 +148,29 @@ impl StampReader {
         let age_ms: u64 = words.next()?.parse().ok()?;
         let sent_ms: i64 = words.next()?.parse().ok()?;
 
-        let received_ms = i64::try_from(now.as_millis()).ok()?;
-        let origin_ms = wall_ms
-            .saturating_sub_unsigned(age_ms)
-            .saturating_sub(self.delay_ms(sent_ms, received_ms));
-        Some(Stamp { origin_ms })
+        let received_ms = i64::try_from(uptime.as_millis()).ok()?;
+        let delay_ms = self.delay_ms(sent_ms, received_ms);
+        Some(Stamp {
+            origin_ms: wall_ms
+                .saturating_sub_unsigned(age_ms)
+                .saturating_sub(delay_ms),
+            delay_s: u32::try_from(delay_ms / 1000).unwrap_or(u32::MAX),
+        })
     }
 
     /// Returns how much longer a message has been in transit than the fastest one.
     fn delay_ms(&mut self, sent_ms: i64, received_ms: i64) -> i64 {
         let offset_ms = received_ms.saturating_sub(sent_ms);
-        if let Some(fastest) = self.fastest {
+        let late_since_ms = self.late_since_ms.take().unwrap_or(received_ms);
+
+        if let Some(fastest) = self.fastest
+            && received_ms - late_since_ms < LATE_RUN_MS_MAX
+        {
             let drift_ms = (received_ms - fastest.received_ms) / DRIFT_PARTS;
             let delay_ms = offset_ms.saturating_sub(fastest.offset_ms.saturating_add(drift_ms));
+            if delay_ms >= LATE_MS {
+                self.late_since_ms = Some(late_since_ms);
+            }
             if delay_ms > 0 {
                 return delay_ms;
             }
@@ -171,6 +213,32 @@ mod tests {
         assert_eq!(age_ms(&mut reader, "70 25200", 20_300), Some(70));
         // After a day, the sender's clock has lost nine seconds.
         assert_eq!(age_ms(&mut reader, "70 86416200", 86_420_300), Some(70));
+    }
+
+    #[test]
+    fn the_first_message_is_compared_with_the_handshake_and_expires_in_transit() {
+        let mut handshake = PropertyWriter::new();
+        add_handshake(&mut handshake, Duration::from_secs(5));
+        let mut reader = StampReader::after_handshake(&handshake.finish(), Duration::ZERO).unwrap();
+
+        let mut publish = PropertyWriter::new();
+        publish.u32(PropertyId::MessageExpiryInterval, 60);
+        let publish = stamped(&publish.finish(), "0 6000");
+        let stamp = reader.read(&publish, Duration::from_millis(41_500), WALL_MS);
+
+        let received = unstamped(&publish, stamp);
+        assert_eq!(received.origin_ms, Some(WALL_MS - 40_459));
+        assert_eq!(received.expiry_s, Some(20));
+    }
+
+    #[test]
+    fn a_pause_of_the_sender_is_forgotten() {
+        let mut reader = StampReader::default();
+        assert_eq!(age_ms(&mut reader, "0 0", 0), Some(0));
+        // The sender's clock has stood still for 20 s.
+        assert_eq!(age_ms(&mut reader, "0 1000", 21_000), Some(19_979));
+        assert_eq!(age_ms(&mut reader, "0 31000", 51_000), Some(0));
+        assert_eq!(age_ms(&mut reader, "0 32000", 52_000), Some(0));
     }
 
     #[test]

@@ -44,7 +44,8 @@ pub struct Scanned<'a> {
     /// The record's MQTT topic.
     pub topic: &'a str,
     pub offset: Offset,
-    pub timestamp: TimestampMs,
+    /// The time of arrival, which is the record's timestamp unless a link has copied the message.
+    pub arrival: TimestampMs,
     /// The producer of the record's transaction. `None` if the record is not transactional.
     pub transaction: Option<ProducerId>,
     /// The bytes that the scan has decompressed from earlier MQTT batches.
@@ -323,7 +324,7 @@ fn scan_batch(
         let scanned = Scanned {
             topic,
             offset: record.offset,
-            timestamp: record.timestamp,
+            arrival: record.arrival,
             transaction,
             unpacked: counts.unpacked,
             view: View::new(&record, is_mqtt),

@@ -145,7 +145,12 @@ impl Envelope {
             0
         };
         writer.u8(publish.qos as u8).u8(retain | empty_message);
-        publish.properties.write(&mut writer);
+        // The message gets the time at which it is published, also if a link has copied it.
+        let properties = MessageProperties {
+            origin_ms: None,
+            ..publish.properties.clone()
+        };
+        properties.write(&mut writer);
 
         writer.text(&self.client_id).text(&self.address.to_string());
         writer.optional(self.note.as_ref(), |writer, note| {

@@ -69,7 +69,7 @@ pub(super) fn certificate_of(
         publisher,
         partition,
         offset: birth.offset,
-        timestamp: birth.timestamp,
+        timestamp: birth.arrival,
         location: Offset::ZERO,
     }
 }

@@ -420,7 +420,8 @@ impl Retained {
                 && !scanned.view.is_historical()
                 && !is_guarded_certificate(&self.core, scanned.topic);
             let is_retained = scanned.view.retain() || is_last_value;
-            let is_birth = pass == Pass::Flagged && self.certifies(scanned.topic);
+            let is_birth =
+                pass == Pass::Flagged && self.certifies(scanned.topic) && !scanned.view.is_resent();
             if !is_retained && !is_birth {
                 return ControlFlow::Continue(());
             }
@@ -465,7 +466,7 @@ impl Retained {
             offset: scanned.offset,
             // Clamp the timestamp: a producer must not mark a removal, or outlast the publishes to
             // other partitions.
-            timestamp: scanned.timestamp.min(now).max(TimestampMs::NONE),
+            timestamp: scanned.arrival.min(now).max(TimestampMs::NONE),
             is_certificate: false,
         };
 

@@ -178,7 +178,7 @@ impl Retained {
             let place = Place {
                 partition: id,
                 offset: scanned.offset,
-                timestamp: scanned.timestamp,
+                timestamp: scanned.arrival,
                 is_certificate: false,
             };
             if self.lacks_entry(place, scanned) {

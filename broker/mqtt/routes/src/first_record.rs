@@ -121,7 +121,7 @@ async fn has_first_record_from_mqtt(
 
     for other in partitions_of(topic).filter(|other| *other != id) {
         let began = first_timestamp(core, other).await?;
-        if (began, other) < (first.base_timestamp, id) {
+        if (began, other) < (arrival_of(&first), id) {
             return Some(false);
         }
     }
@@ -136,7 +136,16 @@ async fn first_timestamp(core: &Arc<Core>, id: PartitionId) -> Option<TimestampM
     }
     let reader = core.reader_when_open(id).await.ok()?;
     let chunk = reader.read(FIRST_BATCH).await.ok()?;
-    Some(first_header(&chunk)?.base_timestamp)
+    Some(arrival_of(&first_header(&chunk)?))
+}
+
+/// Returns the time at which a batch has arrived. The base timestamp of publishes may be backdated.
+fn arrival_of(header: &BatchHeader) -> TimestampMs {
+    if header.attributes.is_mqtt() {
+        header.max_timestamp
+    } else {
+        header.base_timestamp
+    }
 }
 
 fn first_header(chunk: &Chunk) -> Option<BatchHeader> {

@@ -271,7 +271,7 @@ impl LaneRound<'_> {
         let since = TimestampMs(since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
         let offsets = if is_moved {
             publisher.router.until_committed(partition).await?;
-            let start = core.leader_offset_at(partition, since).await;
+            let start = core.leader_arrived_since(partition, since).await;
             let end = core.leader_end(partition).await.ok();
             start.zip(end).map(|(start, end)| start..end)
         } else {

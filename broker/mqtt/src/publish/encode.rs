@@ -4,12 +4,14 @@
 use std::sync::atomic::Ordering;
 
 use mainstem_broker_core::LoginRights;
-use mainstem_broker_mapping::{Encode, HeaderFormat, User, encode_birth, encode_stored, sparkplug};
+use mainstem_broker_mapping::{
+    Encode, HeaderFormat, MessageProperties, User, encode_birth, encode_stored, sparkplug,
+};
 use mainstem_broker_mqtt_base::{Publish, PublishError, Rejection};
 use mainstem_config::UserHeader;
 use mainstem_log::{Ack, Append, Qos2Id};
 use mainstem_metadata::FeatureLevel;
-use mainstem_record::TimestampMs;
+use mainstem_record::{TimestampMs, TimestampType};
 
 use super::{Destination, Publisher};
 
@@ -37,6 +39,7 @@ impl Publisher {
         qos2: Option<Qos2Id>,
         ack: Ack,
     ) -> Result<Append, PublishError> {
+        let timestamp = TimestampMs(self.core.env.wall_ms());
         let message = Encode {
             key: destination.key(&publish.topic),
             payload: &publish.payload,
@@ -48,6 +51,7 @@ impl Publisher {
             always_names_user: self.always_names_user(),
             login_rights: author.login_rights,
             qos2,
+            age_ms: self.age_ms(&publish.properties, destination, timestamp),
         };
 
         let format = self.header_format();
@@ -60,7 +64,6 @@ impl Publisher {
             return Err(Rejection::TooLarge.into());
         }
 
-        let timestamp = TimestampMs(self.core.env.wall_ms());
         Ok(Append::Record {
             record,
             attributes,
@@ -68,6 +71,30 @@ impl Publisher {
             qos2,
             ack,
         })
+    }
+
+    /// Returns the milliseconds by which to backdate the record of a publish that a link has copied,
+    /// or `None` if the record gets the time of its `arrival`.
+    #[inline]
+    pub(crate) fn age_ms(
+        &self,
+        properties: &MessageProperties,
+        destination: &Destination,
+        arrival: TimestampMs,
+    ) -> Option<u64> {
+        let origin_ms = properties.origin_ms?;
+        // An older node would take the timestamp for the arrival.
+        if self.core.image().feature_level < FeatureLevel::V8 {
+            return None;
+        }
+        let config = self.core.topic_config(&destination.topic);
+        if config.message_timestamp_type == TimestampType::LogAppendTime {
+            return None;
+        }
+
+        // A negative timestamp means none.
+        let age_ms = arrival.0.saturating_sub(origin_ms.max(0));
+        Some(u64::try_from(age_ms.min(config.timestamp_before_max_ms)).unwrap_or(0))
     }
 
     /// Returns the header format of new records, which decides the headers that are text.

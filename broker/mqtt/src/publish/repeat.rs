@@ -55,6 +55,7 @@ impl Publisher {
             always_names_user: false,
             login_rights: author.and_then(|author| author.login_rights.as_deref()),
             qos2: None,
+            age_ms: None,
         };
 
         let (record, attributes) = encode_stored(self.header_format(), &repeat, stored);

@@ -46,6 +46,8 @@ struct SparkplugRecord {
     receipt: Receipt,
     /// False if a Kafka producer has written the record, and so has chosen its partition.
     is_published: bool,
+    /// True if a rewound link has sent the message again.
+    is_resent: bool,
 }
 
 /// Whether Sparkplug messages go, or have gone, to a Kafka topic.
@@ -80,9 +82,10 @@ impl SparkplugRecord {
             partition,
             receipt: Receipt {
                 offset: scanned.offset.0,
-                timestamp_ms: scanned.timestamp.0,
+                timestamp_ms: scanned.arrival.0,
             },
             is_published: scanned.view.publisher().is_some(),
+            is_resent: scanned.view.is_resent(),
         }
     }
 
@@ -102,6 +105,7 @@ impl SparkplugRecord {
                 timestamp_ms: entry.timestamp.0,
             },
             is_published: true,
+            is_resent: false,
         })
     }
 

@@ -11,6 +11,7 @@ use mainstem_broker_mqtt::lag_time::{LagTime, REREAD_INTERVAL};
 use mainstem_log::{Chunk, Partition, Read, ReadError};
 use mainstem_record::{Batches, Offset, PartitionId, TimestampMs, records};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 /// The bytes of a search's first read, which is nearly always its last.
 const FIRST_READ_BYTES: usize = 4 << 10;
@@ -23,6 +24,17 @@ const UNUSED_MAX: Duration = Duration::from_secs(60);
 
 /// The offset from which a group has yet to read a partition.
 pub(crate) type ReadPosition = (PartitionId, Offset);
+
+/// A leader's findings about the records from a [`ReadPosition`] on.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Unread {
+    #[serde(flatten)]
+    pub(super) lag_time: LagTime,
+    /// True if no record is left, but at most transaction markers, aborted records and gaps. False
+    /// from a leader of release 0.7.0.
+    #[serde(default)]
+    pub(super) is_empty: bool,
+}
 
 /// The searches in the partitions that this node leads.
 #[derive(Default)]
@@ -52,7 +64,7 @@ fn first_in(core: &Core, chunk: &Chunk, from: Offset) -> Option<(Offset, Option<
         for record in opened.iter() {
             let record = record.ok()?;
             if record.offset >= from {
-                return Some((record.offset, Some(record.timestamp)));
+                return Some((record.offset, Some(record.arrival)));
             }
         }
     }
@@ -101,9 +113,9 @@ async fn search(core: &Core, led: &Partition, from: Offset, isolation: Isolation
 }
 
 impl FirstUnread {
-    pub(super) async fn lag_time(&self, core: &Core, position: ReadPosition) -> LagTime {
+    pub(super) async fn find(&self, core: &Core, position: ReadPosition) -> Unread {
         let Ok(led) = core.led(position.0) else {
-            return LagTime::UNKNOWN;
+            return Unread::default();
         };
         let ends = led.ends();
         let mut found = self.first_committed(core, &led, position).await;
@@ -114,11 +126,14 @@ impl FirstUnread {
         {
             found = search(core, &led, found.offset, Isolation::ReadUncommitted).await;
         }
-        match found.timestamp {
+
+        let is_empty = found.timestamp.is_none() && found.offset >= ends.committed_end;
+        let lag_time = match found.timestamp {
             Some(timestamp) => LagTime::since(timestamp, &core.env.timeline()),
-            None if found.offset >= ends.committed_end => LagTime::ZERO,
+            None if is_empty => LagTime::ZERO,
             None => LagTime::UNKNOWN,
-        }
+        };
+        Unread { lag_time, is_empty }
     }
 
     pub(super) fn drop_unused(&self, now: Duration) {

@@ -133,7 +133,7 @@ impl PartitionQueue {
                 self.waiting.push_front(outgoing);
                 break;
             }
-            let timestamp = TimestampMs(outgoing.timestamp_ms);
+            let timestamp = TimestampMs(outgoing.stored_timestamp_ms());
             builder.push(0, timestamp, &record_of(&outgoing).encoded);
             bytes += size;
             records.push(outgoing);

@@ -544,7 +544,7 @@ impl<'a> Connection<'a> {
             // An echo of MQTT 3 has no RETAIN.
             if !publish.retain && self.echoes.take(&publish.topic, &publish.payload, now) {
                 arrival.content = Content::Echo;
-            } else if publish.retain || self.link.selection.is_last_value(&publish.topic) {
+            } else if self.link.selection.is_retaining(publish) {
                 arrival.contest = Some(self.contests.begin(&publish.topic));
             }
         }

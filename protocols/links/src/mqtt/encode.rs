@@ -3,7 +3,11 @@
 
 use bytes::{Bytes, BytesMut};
 use mainstem_broker::{Message, USER_PROPERTIES_MAX};
-use mainstem_broker_mapping::topic;
+use mainstem_broker_mapping::{
+    resent::{RESENT_HEADER, RESENT_VALUE},
+    sparkplug::HISTORICAL_HEADER,
+    topic,
+};
 use mainstem_env::Timeline;
 use mainstem_mqtt::{
     codec::{PacketId, PropertyId, PropertyWriter, PublishOut},
@@ -19,6 +23,7 @@ use crate::{
     loops::{MARK_PROPERTY, Passed, Way},
     metrics::Skip,
     running::Running,
+    spec,
 };
 
 /// The user property with a message's timestamp.
@@ -49,13 +54,13 @@ pub(super) struct Encoder<'a> {
     dropped: u64,
     adds_mark: bool,
     adds_time: bool,
+    marks_resent: bool,
     pub(super) aliases: Aliases,
 }
 
 impl<'a> Encoder<'a> {
     pub(super) fn new(link: &'a Running, terms: Terms) -> Self {
-        let names = &link.remote.spec.drop_properties;
-        let drops = |name: &str| names.iter().any(|given| given == name || given == "all");
+        let drops = |name: &str| spec::drops(&link.remote.spec, name);
         let dropped = DROPPABLE.iter().filter(|(name, _)| drops(name));
         Self {
             link,
@@ -63,6 +68,7 @@ impl<'a> Encoder<'a> {
             dropped: dropped.map(|(_, id)| id.bit()).sum(),
             adds_mark: !drops(MARK_PROPERTY),
             adds_time: !drops(ORIGIN_TIME),
+            marks_resent: terms.is_mainstem || spec::marks_resent(&link.remote.spec),
             aliases: Aliases::new(terms.aliases_max),
         }
     }
@@ -155,14 +161,22 @@ impl<'a> Encoder<'a> {
             written.map_err(|_| Unsendable::Invalid)?;
         }
 
+        // A remote without the handshake may be a Mainstem that knows only the mark of Sparkplug.
+        let lacks = |wanted: &str| !user.iter().any(|(name, _)| name == wanted);
+        let is_resent = self.marks_resent && message.properties.is_resent();
+        let adds_resent = is_resent && lacks(RESENT_HEADER);
+        let adds_historical = is_resent && !self.terms.is_mainstem && lacks(HISTORICAL_HEADER);
+
         // A message that arrived by another link keeps the original timestamp.
-        let adds_time = self.adds_time && !user.iter().any(|(name, _)| name == ORIGIN_TIME);
+        let adds_time = self.adds_time && lacks(ORIGIN_TIME);
         let origin_ms = message
             .properties
             .origin_ms
             .unwrap_or(message.timestamp_ms)
             .to_string();
         let own = [
+            adds_resent.then_some((RESENT_HEADER, RESENT_VALUE)),
+            adds_historical.then_some((HISTORICAL_HEADER, "true")),
             self.adds_mark.then_some((MARK_PROPERTY, mark.as_str())),
             adds_time.then_some((ORIGIN_TIME, origin_ms.as_str())),
         ];

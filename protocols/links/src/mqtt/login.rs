@@ -11,7 +11,7 @@ use mainstem_mqtt::{
         ReasonCode, RetainHandling, TopicName, Utf8Str, Version, Will,
         client::{self, ServerPacket},
     },
-    link,
+    link::{self, StampReader},
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -71,6 +71,8 @@ pub(super) struct Session {
     pub(super) stream: Box<dyn Io>,
     pub(super) frames: Frames,
     pub(super) terms: Terms,
+    /// `None` unless the remote stamps its messages.
+    pub(super) stamps: Option<StampReader>,
     /// The index of the session's host in the URL.
     pub(super) place: usize,
 }
@@ -219,11 +221,13 @@ impl<'a> Login<'a> {
         }
 
         let (stream, frames, connack) = greeted;
+        let connack = connack?;
         let has_echoes = is_v3_inbound && declaration == Declaration::None && is_two_way(spec);
         Ok(Session {
             stream,
             frames,
-            terms: terms(spec, &connack?, has_echoes)?,
+            terms: terms(spec, &connack, has_echoes)?,
+            stamps: StampReader::after_handshake(&connack.properties, self.remote.env.uptime()),
             place,
         })
     }
@@ -267,7 +271,7 @@ impl<'a> Login<'a> {
             );
         }
         if declaration == Declaration::Link {
-            link::add_handshake(&mut properties);
+            link::add_handshake(&mut properties, self.remote.env.uptime());
         }
 
         let text = |text: &str| Utf8Str::copy_from(text).map_err(Failure::blocked);

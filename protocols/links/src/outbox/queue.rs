@@ -432,6 +432,7 @@ mod tests {
                 offset,
             };
             let record = Record {
+                age_ms: 0,
                 key: None,
                 encoded: EncodedRecord::new(None, None, []),
                 content_bytes: 0,

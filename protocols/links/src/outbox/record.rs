@@ -25,6 +25,8 @@ pub(crate) struct Record {
     pub(crate) encoded: EncodedRecord,
     /// The size of the record's key, value and own headers.
     pub(crate) content_bytes: usize,
+    /// The milliseconds by which the record's timestamp precedes its arrival.
+    pub(crate) age_ms: i64,
 }
 
 #[derive(Debug)]
@@ -39,6 +41,7 @@ pub(crate) struct Outgoing {
     /// The record's position in the queue.
     pub(crate) sequence: u64,
     pub(crate) source: Source,
+    /// The time of arrival at this cluster, from which the lag and `--max-age` count.
     pub(crate) timestamp_ms: i64,
     pub(crate) body: Body,
     /// The record's number among the set-aside messages. `None` unless `link retry` has enqueued
@@ -59,6 +62,18 @@ impl fmt::Display for Source {
         let index = self.partition.index.0;
         let offset = self.offset.0;
         write!(f, "{}-{index} offset {offset}", self.topic)
+    }
+}
+
+// === impl Outgoing ===
+
+impl Outgoing {
+    /// The timestamp that is stored beside the body. A message has its origin in its properties.
+    pub(crate) fn stored_timestamp_ms(&self) -> i64 {
+        match &self.body {
+            Body::Message(_) => self.timestamp_ms,
+            Body::Record(record) => self.timestamp_ms.saturating_sub(record.age_ms),
+        }
     }
 }
 

@@ -56,7 +56,7 @@ pub(super) fn encode(record: &Outgoing, reason: &str) -> Bytes {
     let source = &record.source;
     writer.text(reason).text(&source.topic);
     writer.partition(source.partition).offset(source.offset);
-    writer.i64(record.timestamp_ms);
+    writer.i64(record.stored_timestamp_ms());
 
     match &record.body {
         Body::Message(message) => {
@@ -101,6 +101,7 @@ pub(super) fn decode(number: u64, value: &[u8]) -> Option<(Outgoing, &str)> {
         }
         1 => Body::Record(Record {
             key: reader.optional(owned)?,
+            age_ms: 0,
             content_bytes: usize::try_from(reader.varint()?).ok()?,
             encoded: EncodedRecord::from_bytes(owned(&mut reader)?)?,
         }),

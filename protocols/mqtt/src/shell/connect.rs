@@ -49,7 +49,7 @@ use crate::{
         Auth, ConnAck, Connect, DecodeError, Peer, Properties, PropertyId, PropertyWriter,
         ReasonCode, Utf8Str, Version, Will, packet::PacketType,
     },
-    link,
+    link::{self, StampReader},
 };
 
 /// The window of an MQTT 3 bridge, which cannot announce a Receive Maximum. This is Mosquitto's
@@ -75,8 +75,8 @@ pub(crate) struct LoopStart {
     pub(crate) peer: Peer,
     pub(crate) address: SocketAddr,
     pub(crate) is_bridge: bool,
-    /// True if the client has declared itself a link.
-    pub(crate) is_link: bool,
+    /// `Some` if the client has declared itself a link.
+    pub(crate) link: Option<Box<StampReader>>,
     pub(crate) has_tls13_tickets: bool,
     /// The maximum number of QoS 1 and 2 messages in flight to the client, until the session
     /// announces another.
@@ -115,7 +115,7 @@ struct OpenedSession {
     granted: Granted,
     meter: Meter,
     guard: Option<Box<Guard>>,
-    is_link: bool,
+    link: Option<Box<StampReader>>,
     auth_success: Option<Auth>,
     /// The value that was chosen for the `%c` of an override, if the client had no id.
     assigned_part: Option<String>,
@@ -205,8 +205,10 @@ pub(crate) async fn open(
         let identity = limit.run("login", pin!(identified)).await?;
         pending = None;
 
+        let link = StampReader::after_handshake(&connect.properties, context.env.uptime());
+        let link = link.map(Box::new);
+
         // The session may wait for a disk, and must not keep memory from other logins meanwhile.
-        let is_link = link::has_handshake(&connect.properties);
         let (connect, will) = connect.after_login();
         handshake.release_login_memory();
 
@@ -218,7 +220,7 @@ pub(crate) async fn open(
                 drain: &drain,
             };
             let opening = pin!(open_session(
-                &waiter, identity, will, transport, port, rules, is_link
+                &waiter, identity, will, transport, port, rules, link
             ));
             waiter.finish(opening).await?
         };
@@ -364,7 +366,7 @@ async fn open_session(
     transport: Transport,
     listener_port: u16,
     rules: &ListenerRules,
-    is_link: bool,
+    link: Option<Box<StampReader>>,
 ) -> Result<OpenedSession, Rejected> {
     let Waiter {
         context, connect, ..
@@ -377,7 +379,7 @@ async fn open_session(
         // The same program may just have closed another connection, whose will must not follow its birth message.
         Box::pin(pacer.catch_up()).await;
     }
-    let granted = grant(context, connect, is_link);
+    let granted = grant(context, connect, link.is_some());
     let request = ConnectRequest {
         client_id: (*caller.client_id).to_owned(),
         clean_start: connect.clean_start,
@@ -427,7 +429,7 @@ async fn open_session(
         granted,
         meter,
         guard: identity.guard,
-        is_link,
+        link,
         auth_success: identity.auth_success,
         assigned_part: identity.assigned_part,
     })
@@ -539,7 +541,7 @@ fn begin(
             peer,
             address: handshake.address,
             is_bridge: connect.is_bridge,
-            is_link: entered.is_link,
+            link: entered.link,
             has_tls13_tickets,
             window: connected.window,
             receive_maximum: granted.receive_maximum,
@@ -597,8 +599,8 @@ fn connack_properties(
         // The data comes from a property, so it fits.
         let _ = block.binary(PropertyId::AuthenticationData, &data);
     }
-    if entered.is_link {
-        link::add_handshake(&mut block);
+    if entered.link.is_some() {
+        link::add_handshake(&mut block, context.env.uptime());
     }
 
     if explicit {

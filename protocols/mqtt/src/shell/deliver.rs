@@ -69,7 +69,7 @@ pub(crate) fn write(
         own_properties = mount::own_properties(mount_point, message);
     }
     if is_link {
-        let stamp = link::stamp_of(message, env.now(), &env.timeline());
+        let stamp = link::stamp_of(message, env.uptime(), &env.timeline());
         let plain = own_properties.unwrap_or_else(|| convert::properties_down(&message.properties));
         own_properties = Some(link::stamped(&plain, &stamp));
     }

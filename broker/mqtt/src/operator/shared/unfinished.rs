@@ -217,7 +217,7 @@ impl<'a> UnfinishedReader<'a> {
                     found.messages += 1;
                     found.first.get_or_insert_with(|| FirstMessage {
                         offset: record.offset,
-                        timestamp: record.timestamp,
+                        timestamp: record.arrival,
                         lifetime: seconds_left.map(|seconds| Duration::from_secs(seconds.into())),
                     });
                 }

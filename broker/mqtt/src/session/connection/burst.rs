@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use mainstem_broker_mapping::{Encode, QoS, encode_stored_into, sparkplug};
 use mainstem_broker_mqtt_base::Publish;
 use mainstem_broker_security::PublishKind;
-use mainstem_log::{Ack, Append, BURST_BYTES_MAX};
+use mainstem_log::{Ack, Append, BACKDATE_BIT, BURST_BYTES_MAX};
 use mainstem_record::{EncodedRecords, PartitionIndex};
 
 use super::handle::Session;
@@ -78,6 +78,11 @@ impl Session {
             let Ok(stored) = publisher.try_payload(own, publish.payload, false) else {
                 break;
             };
+            // The records of a burst share their attributes.
+            let age_ms = publisher.age_ms(&publish.properties, own, timestamp);
+            if age_ms.is_some() != (attributes & BACKDATE_BIT != 0) {
+                break;
+            }
 
             let records = records.get_or_insert_with(|| {
                 EncodedRecords::starting_with(record, count_max, BURST_BYTES_MAX)
@@ -93,6 +98,7 @@ impl Session {
                 always_names_user,
                 login_rights: None,
                 qos2: None,
+                age_ms,
             };
             if !own.takes(encode_stored_into(format, &message, stored, records))
                 || records.size_bytes() > BURST_BYTES_MAX

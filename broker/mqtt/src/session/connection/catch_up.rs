@@ -191,7 +191,7 @@ impl CatchUp<'_> {
     }
 
     /// Returns the first offset that may belong to a replay, if the time index puts that offset
-    /// above the start of `request`. This only saves reading, because each record's timestamp is
+    /// above the start of `request`. This only saves reading, because each record's arrival is
     /// checked anyway.
     async fn seek(&self, matcher: &mut Matcher, request: &ReadRequest) -> Option<Offset> {
         let id = request.partition;
@@ -205,7 +205,7 @@ impl CatchUp<'_> {
         let first = self
             .deliverer
             .core
-            .offset_at(id, TimestampMs(from_ms))
+            .arrived_since(id, TimestampMs(from_ms))
             .await?;
         matcher.sought.insert(id);
         Some(first.min(live_from)).filter(|first| *first > from)

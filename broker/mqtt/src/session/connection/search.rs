@@ -86,7 +86,11 @@ impl Session {
     /// not answer.
     async fn written_since(&self, id: PartitionId, since_ms: i64) -> Option<Range<Offset>> {
         let since = TimestampMs(since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
-        let start = self.connections.core.leader_offset_at(id, since).await?;
+        let start = self
+            .connections
+            .core
+            .leader_arrived_since(id, since)
+            .await?;
         Some(start..self.connections.core.leader_end(id).await.ok()?)
     }
 

@@ -89,7 +89,7 @@ impl Subscription {
     }
 
     /// Whether a record that matches the filter is delivered, judged by the record's offset or, for
-    /// a replay, by the timestamp.
+    /// a replay, by the time of arrival.
     #[inline]
     pub(crate) fn includes(
         &self,
@@ -101,7 +101,7 @@ impl Subscription {
         let is_replayed = self
             .replay
             .as_ref()
-            .is_some_and(|start| record.timestamp.0 >= start.from_ms);
+            .is_some_and(|start| record.arrival.0 >= start.from_ms);
         !is_own && (is_replayed || self.covers_record(partition, record.offset, record.transaction))
     }
 
