@@ -36,6 +36,7 @@ struct Query {
     from: Option<String>,
     offset: Option<String>,
     time_ms: Option<String>,
+    seek: Option<String>,
     cursor: Option<String>,
     until: Option<String>,
     to_offset: Option<String>,
@@ -146,6 +147,8 @@ impl Query {
             .map(|path| path.trim().to_owned());
         let search = Search {
             text: self.text,
+            publisher: self.client_id,
+            is_seek: parsed("seek", self.seek)?.unwrap_or(false),
             condition: self.condition,
             fields: paths.collect(),
             decode: parsed("decode", self.decode)?,
@@ -172,7 +175,6 @@ impl Query {
 
 pub(super) async fn read(mut call: Call) -> Reply {
     let mut query: Query = call.parameters_within(QUERY_BYTES_MAX).await?;
-    let client_id = query.client_id.take();
     if query.field.is_some() || query.step_ms.is_some() || query.merged.is_some() {
         return invalid("only a summary takes field, step_ms or merged");
     }
@@ -199,7 +201,7 @@ pub(super) async fn read(mut call: Call) -> Reply {
     let deadline = env.now() + wait;
     loop {
         let began = env.now();
-        let reading = operator.records_by(&call.caller, &read, client_id.as_deref());
+        let reading = operator.search_records(&call.caller, &read);
         let mut found = Box::pin(reading).await?;
 
         let left = deadline.saturating_sub(env.now());
@@ -227,11 +229,11 @@ pub(super) async fn summary(mut call: Call) -> Reply {
         &query.bytes_max,
         &query.fields,
         &query.all_fields,
-        &query.client_id,
+        &query.seek,
     ];
     if unused.iter().any(|given| given.is_some()) {
         return invalid(
-            "a summary takes no direction, limit, wait_ms, bytes_max, fields, all_fields or client_id",
+            "a summary takes no direction, limit, wait_ms, bytes_max, fields, all_fields or seek",
         );
     }
 

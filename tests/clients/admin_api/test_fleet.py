@@ -146,7 +146,7 @@ def test_a_devices_records_are_those_of_exactly_its_client_id(broker: Broker) ->
     assert set(values(found)) == {b"dev-1 alarms/a", b"dev-1 readings/a"}
     assert len(found) == 2
     assert api.get_status("/records", filter="#", client_id="") == 400
-    assert api.get_status("/records/summary", filter="#", client_id="dev-1") == 400
+    assert sum(one["count"] for one in api.get("/records/summary", filter="#", client_id="dev-1")["items"]) == 2
 
 
 def test_retained_messages_have_values_and_counts(broker: Broker) -> None:

@@ -17,6 +17,7 @@ mod probe;
 mod range;
 mod scan;
 mod tally;
+mod text;
 mod turns;
 mod view;
 
@@ -39,7 +40,7 @@ use self::{
     cursor::{Cursor, Direction},
     decoder::Decoder,
     probe::Probe,
-    range::RangeEnd,
+    range::{RangeEnd, selected_times_ms},
     scan::{Budget, Scan, ScanError},
     tally::Tally,
     view::Viewer,
@@ -169,30 +170,23 @@ impl Operator {
     /// # Errors
     /// [`Error::Denied`], [`Error::NotFound`] for a topic or partition, or [`Error::Invalid`].
     pub async fn records(&self, caller: &Caller, read: &ReadRecords) -> Result<RecordPage, Error> {
-        Ok(self.records_by(caller, read, None).await?.page)
+        Ok(self.search_records(caller, read).await?.page)
     }
 
-    /// Like [`Self::records`], with the findings of the read's condition. With `publisher`, selects
-    /// only the records that the MQTT client with that id has published.
+    /// Like [`Self::records`], with the findings of the read's condition.
     ///
     /// # Errors
     /// As [`Self::records`].
-    pub async fn records_by(
+    pub async fn search_records(
         &self,
         caller: &Caller,
         read: &ReadRecords,
-        publisher: Option<&str>,
     ) -> Result<SearchPage<Record>, Error> {
-        if publisher == Some("") {
-            return Err(Error::Invalid("a client id must not be empty".to_owned()));
-        }
         if !(1..=RECORDS_PAGE_MAX).contains(&read.limit) {
             let text = format!("the limit must be from 1 to {RECORDS_PAGE_MAX}");
             return Err(Error::Invalid(text));
         }
-        let mut probe = Probe::new(&read.search, None)?;
-        probe.publisher = publisher.map(str::to_owned);
-        let probe = Arc::new(probe);
+        let probe = Arc::new(Probe::new(&read.search, None)?);
         let take =
             |scans: &mut [Scan], direction, floor_ms| merge(scans, direction, read.limit, floor_ms);
         let page = self.record_page(caller, read, &probe, take).await?;
@@ -277,12 +271,13 @@ impl Operator {
         cursor.follow(&ids, &ends);
         let mut tail = Cursor::new(Direction::Forward, Origin::Latest, &ids);
         tail.follow(&ids, &ends);
-        if let Some(until) = &read.until {
-            let end = RangeEnd::decode(until, cursor.origin)?;
+        let end = read.until.as_deref().map(RangeEnd::decode).transpose()?;
+        if let Some(end) = &end {
             end.cursor.cap(&mut ends);
-            for viewer in &mut viewers {
-                viewer.times_ms.clone_from(&end.times_ms);
-            }
+        }
+        let times_ms = selected_times_ms(&cursor, end.as_ref(), read.search.is_seek);
+        for viewer in &mut viewers {
+            viewer.times_ms.clone_from(&times_ms);
         }
 
         let leaderless = ids.iter().filter(|id| !ends.contains_key(id));

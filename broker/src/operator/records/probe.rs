@@ -20,13 +20,6 @@ pub(super) struct Probe {
     pub(super) grouping: Option<Grouping>,
 }
 
-/// Whether `bytes` contains `text`. The search takes linear time for any input.
-pub(super) fn contains(bytes: &[u8], text: &str) -> bool {
-    bytes
-        .utf8_chunks()
-        .any(|chunk| chunk.valid().contains(text))
-}
-
 // === impl Probe ===
 
 impl Probe {
@@ -41,10 +34,14 @@ impl Probe {
         if search.fields.len() > FIELDS_MAX {
             return Err(Error::Invalid(format!("give at most {FIELDS_MAX} fields")));
         }
+        if search.publisher.as_deref() == Some("") {
+            return Err(Error::Invalid("a client id must not be empty".to_owned()));
+        }
+
         let condition = search.condition.as_deref().map(Condition::parse);
         Ok(Self {
             text: search.text.clone(),
-            publisher: None,
+            publisher: search.publisher.clone(),
             condition: condition.transpose()?,
             fields: search.fields.clone(),
             encoding: search.decode,
@@ -76,7 +73,7 @@ impl Probe {
 
     /// Whether the read has a use for schemas.
     pub(super) fn uses_schemas(&self) -> bool {
-        self.needs_fields() || self.encoding == Some(Encoding::All)
+        self.needs_fields() || self.text.is_some() || self.encoding == Some(Encoding::All)
     }
 
     /// Whether a payload meets the condition, if there is one. Only then is `decode` called.

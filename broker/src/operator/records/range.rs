@@ -1,8 +1,8 @@
-//! The end of a range of records.
+//! The end of a range of records, and the timestamps that the range selects.
 //!
 //! Producers choose the timestamps, so a record of a range of time can follow any number of later
-//! ones. Such a range therefore runs to the present end of each partition, and selects its records
-//! by their timestamps.
+//! ones, and an earlier record can follow the first one of the range. Such a range therefore runs to
+//! the present end of each partition, and selects its records by their timestamps.
 
 use std::{ops::Range, sync::Arc};
 
@@ -16,22 +16,36 @@ const TIME_MARK: char = '~';
 /// A decoded [`ReadRecords::until`].
 pub(super) struct RangeEnd {
     pub(super) cursor: Cursor,
-    /// The timestamps that the range selects. `None` unless the range ends at a time.
-    pub(super) times_ms: Option<Range<i64>>,
+    /// The first timestamp after the range. `None` unless the range ends at a time.
+    to_ms: Option<i64>,
+}
+
+/// Returns the timestamps that a read from `start` to `end` selects, or `None` for all timestamps.
+pub(super) fn selected_times_ms(
+    start: &Cursor,
+    end: Option<&RangeEnd>,
+    is_seek: bool,
+) -> Option<Range<i64>> {
+    let from_ms = match (start.direction, start.origin) {
+        (Direction::Forward, Origin::TimeMs(time_ms)) if !is_seek => Some(time_ms),
+        _ => None,
+    };
+    let to_ms = end.and_then(|end| end.to_ms);
+    if from_ms.is_none() && to_ms.is_none() {
+        return None;
+    }
+
+    Some(from_ms.unwrap_or(i64::MIN)..to_ms.unwrap_or(i64::MAX))
 }
 
 impl RangeEnd {
-    pub(super) fn decode(text: &str, start: Origin) -> Result<Self, Error> {
-        let from_ms = match start {
-            Origin::TimeMs(time_ms) => time_ms,
-            _ => i64::MIN,
-        };
+    pub(super) fn decode(text: &str) -> Result<Self, Error> {
         let timed = text
             .split_once(TIME_MARK)
             .and_then(|(cursor, time)| Some((cursor, time.parse::<i64>().ok()?)));
         Ok(Self {
             cursor: Cursor::decode(timed.map_or(text, |(cursor, _)| cursor))?,
-            times_ms: timed.map(|(_, to_ms)| from_ms..to_ms),
+            to_ms: timed.map(|(_, to_ms)| to_ms),
         })
     }
 }

@@ -70,9 +70,8 @@ mod tests {
     fn probe(text: Option<&str>, decode: Option<Encoding>) -> Probe {
         let search = Search {
             text: text.map(str::to_owned),
-            condition: None,
-            fields: Vec::new(),
             decode,
+            ..Search::default()
         };
         Probe::new(&search, None).expect("a valid search")
     }
