@@ -486,6 +486,7 @@ def test_a_dead_node_makes_results_partial_and_joins_a_trace_later(cluster):
         assert column(started["unreachable"], "node") == [3]
         trace = Trace(operator, started["id"])
         site.far.start()
+        until(lambda: Operator(site.far).get("traces/events", id=trace.id)[0] == 200, "node 3 finds the trace", 60)
         until(lambda: not operator.get("traces/events", id=trace.id)[1]["unreachable"], "node 3 records", 60)
         leave(site.client("returns"))
         assert set(column(trace.until_closed(), "node")) == {3}

@@ -25,8 +25,8 @@ use super::{
     trouble::node::{TroubleAnswer, TroubleRequest},
 };
 use crate::mqtt_api::{
-    Client, Device, DeviceRate, LastDisconnect, ListedDevice, MoveClients, NodeClients, Selection,
-    Session, SharedSubscription, Subscription,
+    Client, Device, DeviceRate, LastDisconnect, ListedDevice, ListedTrace, MoveClients,
+    NodeClients, Selection, Session, SharedSubscription, Subscription,
 };
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -51,6 +51,8 @@ pub(crate) enum Request {
     /// the events after the cursor.
     Trace(Definition, Cursor),
     StopTrace(String),
+    /// Asks a node for the traces that it has. From feature level 8.
+    Traces,
     /// Asks a node which of its sessions would get a message.
     Recipients {
         topic: String,
@@ -103,6 +105,7 @@ pub(crate) enum Answer {
     LastDisconnects(Vec<Option<LastDisconnect>>),
     Fleet(NodeFleet),
     Events(Recorded),
+    Traces(Vec<ListedTrace>),
     /// The number of delayed messages that are cancelled, and the number that are being published.
     Cancelled(usize, usize),
     Recipients(NodeRecipients),
@@ -172,6 +175,13 @@ impl Answer {
     pub(super) fn into_events(self) -> Option<Recorded> {
         match self {
             Self::Events(recorded) => Some(recorded),
+            _ => None,
+        }
+    }
+
+    pub(super) fn into_traces(self) -> Option<Vec<ListedTrace>> {
+        match self {
+            Self::Traces(traces) => Some(traces),
             _ => None,
         }
     }

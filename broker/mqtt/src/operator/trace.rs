@@ -4,7 +4,7 @@
 //! Each read carries the full definition of the trace, so a node that has restarted or was
 //! unreachable starts recording too.
 
-use std::time::Duration;
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use mainstem_broker_core::{
     Caller,
@@ -16,7 +16,7 @@ use mainstem_broker_core::{
 use mainstem_broker_mapping::{presence, topic};
 use mainstem_broker_mqtt_base::is_readable;
 use mainstem_env::BoxFuture;
-use mainstem_metadata::PRESENCE_TOPIC;
+use mainstem_metadata::{FeatureLevel, PRESENCE_TOPIC};
 
 use super::{
     MqttAdmin, check_client_id,
@@ -24,9 +24,9 @@ use super::{
     tracer::{Cursor, Definition},
     trouble::node::trace_withheld,
 };
-use crate::mqtt_api::{Event, TRACE_SECONDS_MAX, Trace, TracePage};
+use crate::mqtt_api::{Event, TRACE_SECONDS_MAX, Trace, TraceList, TracePage};
 
-const UNKNOWN: &str = "no such trace: it was stopped, or was not read in time";
+const UNKNOWN: &str = "no such trace: it was stopped, or its events are no longer kept";
 
 impl MqttAdmin {
     /// Starts to record the packets of a client id at every node.
@@ -64,14 +64,53 @@ impl MqttAdmin {
         })
     }
 
-    /// Starts recording a trace at this node, unless the trace is running.
+    /// Starts recording a trace at this node, unless the trace is running or has ended.
     pub(super) async fn trace_here(&self, trace: &Definition) -> Result<(), Error> {
         let parts = &self.0;
-        if parts.tracer.definition(&trace.id).is_none() {
+        if !trace.remaining.is_zero() && parts.tracer.definition(&trace.id).is_none() {
             parts.tracer.start(&parts.core, trace)?;
             trace_withheld(&parts.sessions, &trace.client_id).await;
         }
         Ok(())
+    }
+
+    /// Lists the running traces, and the ended ones that can still be read, by their ends, the latest
+    /// first. Below feature level 8, only this node is asked.
+    pub fn traces(&self) -> BoxFuture<'_, TraceList> {
+        Box::pin(async move {
+            let mut items = self.0.tracer.list();
+            let mut unreachable = Vec::new();
+            if self.0.core.image().feature_level >= FeatureLevel::V8 {
+                let answers = self.ask_all(Request::Traces).await.of(Answer::into_traces);
+                items.extend(answers.answered.into_iter().flat_map(|(_, own)| own));
+                unreachable = answers.unreachable;
+            }
+
+            let by_id: BTreeMap<_, _> = items
+                .into_iter()
+                .map(|trace| (trace.id.clone(), trace))
+                .collect();
+            let mut items: Vec<_> = by_id.into_values().collect();
+            items.sort_by_key(|trace| Reverse(trace.ends_at_ms));
+            TraceList { items, unreachable }
+        })
+    }
+
+    /// Finds a trace here, or else at another node, because this node may have restarted since.
+    async fn find_trace(&self, id: &str) -> Result<Definition, Error> {
+        if let Some(trace) = self.0.tracer.definition(id) {
+            return Ok(trace);
+        }
+
+        let listed = self.traces().await.items;
+        let Some(trace) = listed.into_iter().find(|trace| trace.id == id) else {
+            return Err(Error::NotFound(UNKNOWN.to_owned()));
+        };
+        Ok(Definition {
+            id: trace.id,
+            client_id: trace.client_id,
+            remaining: Duration::from_millis(trace.remaining_ms),
+        })
     }
 
     /// Returns the events since `cursor`, ordered by the clocks of the nodes. A message includes
@@ -87,11 +126,7 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<TracePage, Error>> {
         Box::pin(async move {
             let mut cursor: Cursor = cursor.map(decode_cursor).transpose()?.unwrap_or_default();
-            let trace = self
-                .0
-                .tracer
-                .definition(id)
-                .ok_or_else(|| Error::NotFound(UNKNOWN.to_owned()))?;
+            let trace = self.find_trace(id).await?;
             let is_over = trace.remaining.is_zero();
             let answers = self
                 .ask_all(Request::Trace(trace, cursor.clone()))

@@ -1,5 +1,8 @@
 //! The traces that this node records. Each trace is a ring buffer of events, and a read does not
 //! remove events.
+//!
+//! A trace records for as long as it was asked to, with or without a reader. Its events then stay for
+//! [`KEPT_AFTER_END`], unless a new trace needs the place.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,8 +21,9 @@ use mainstem_broker_core::{
 use mainstem_env::Env;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 
-use crate::mqtt_api::{Event, EventKind, TracedMessage};
+use crate::mqtt_api::{Event, EventKind, ListedTrace, TracedMessage};
 
 /// The maximum number of client packet traces that a node keeps at a time.
 const TRACES_MAX: usize = 16;
@@ -32,8 +36,10 @@ const EVENT_BYTES_MAX: usize = 4 << 20;
 const VALUE_BYTES_MAX: usize = 256;
 /// The maximum number of fields, and of message properties, that a trace keeps of one packet.
 const FIELDS_MAX: usize = 64;
-/// The time after which a node removes a client's packet trace that no operator has read.
-const UNREAD_MAX: Duration = Duration::from_secs(30);
+/// The time for which the events of an ended trace can still be read.
+const KEPT_AFTER_END: Duration = Duration::from_secs(3_600);
+/// The number of stopped traces whose ids a node remembers.
+const STOPPED_MAX: usize = 64;
 
 /// The recorder to which connections report packets. While nothing is traced, the cost is one
 /// relaxed load per packet.
@@ -44,6 +50,9 @@ pub struct Tracer {
     /// clients rarely take the lock.
     mask: AtomicU64,
     traces: Mutex<BTreeMap<String, Ring>>,
+    /// The ids of the last stopped traces, which a read that is still in flight must not start again.
+    /// Locked only under `traces`.
+    stopped: Mutex<VecDeque<String>>,
 }
 
 /// The packet type, fields and message that a connection reports for one event of a client trace.
@@ -86,11 +95,12 @@ struct Ring {
     identity: u64,
     client_id: String,
     ends_at: Duration,
-    read_at: Duration,
     /// The sequence number of the oldest trace event that is still in the ring buffer.
     first: u64,
     events: VecDeque<Event>,
     bytes: usize,
+    /// Ends the trace's timer when the trace is removed.
+    _alive: oneshot::Sender<()>,
 }
 
 fn bit(client_id: &str) -> u64 {
@@ -106,6 +116,21 @@ pub(crate) fn cut(bytes: &[u8]) -> &[u8] {
         Err(error) if error.error_len().is_none() => &start[..error.valid_up_to()],
         _ => start,
     }
+}
+
+/// Removes the trace that has ended first. Fails if all traces are still recording.
+fn evict_ended(traces: &mut BTreeMap<String, Ring>, now: Duration) -> Result<(), Error> {
+    let ended = traces
+        .iter()
+        .filter(|(_, ring)| ring.ends_at <= now)
+        .min_by_key(|(_, ring)| ring.ends_at);
+    let Some(id) = ended.map(|(id, _)| id.clone()) else {
+        let text = format!("{TRACES_MAX} traces are running, which is the limit");
+        return Err(Error::Exhausted(text));
+    };
+
+    traces.remove(&id);
+    Ok(())
 }
 
 fn push_field(fields: &mut Vec<(String, String)>, name: &str, value: &str) {
@@ -174,6 +199,7 @@ impl Tracer {
             node: core.node_id().0,
             mask: AtomicU64::new(0),
             traces: Mutex::default(),
+            stopped: Mutex::default(),
         }
     }
 
@@ -185,8 +211,9 @@ impl Tracer {
     }
 
     fn has_trace_of(&self, client_id: &str) -> bool {
+        let now = self.env.now();
         let traces = self.traces.lock();
-        traces.values().any(|ring| ring.client_id == client_id)
+        traces.values().any(|ring| ring.records(client_id, now))
     }
 
     /// Adds an event to each running trace of a client.
@@ -202,57 +229,86 @@ impl Tracer {
         };
         let now = self.env.now();
         for ring in self.traces.lock().values_mut() {
-            if ring.client_id == client_id && now < ring.ends_at {
+            if ring.records(client_id, now) {
                 ring.push(event.clone());
             }
         }
     }
 
-    /// Starts recording a trace, unless the trace is already known.
+    /// Starts recording a trace, unless the trace is already known or was stopped.
     pub(super) fn start(self: &Arc<Self>, core: &Core, trace: &Definition) -> Result<(), Error> {
         let now = self.env.now();
         let identity = self.env.random_u64();
         let mut traces = self.traces.lock();
-        if traces.contains_key(&trace.id) {
+        if traces.contains_key(&trace.id) || self.stopped.lock().contains(&trace.id) {
             return Ok(());
         }
         if traces.len() >= TRACES_MAX {
-            let text = format!("{TRACES_MAX} traces are running, which is the limit");
-            return Err(Error::Exhausted(text));
+            evict_ended(&mut traces, now)?;
         }
 
+        let (alive, removal) = oneshot::channel();
         let ring = Ring {
             identity,
             client_id: trace.client_id.clone(),
             ends_at: now.saturating_add(trace.remaining),
-            read_at: now,
             first: 0,
             events: VecDeque::new(),
             bytes: 0,
+            _alive: alive,
         };
         traces.insert(trace.id.clone(), ring);
         self.mask.fetch_or(bit(&trace.client_id), Ordering::Relaxed);
         drop(traces);
 
         let tracer = self.clone();
-        let id = trace.id.clone();
+        let trace = trace.clone();
         let stop = core.stop.clone();
         core.spawn("mqtt trace", async move {
-            stop.run_until_cancelled(tracer.expire(&id)).await;
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => {}
+                _ = removal => {}
+                () = tracer.expire(&trace) => {}
+            }
         });
         Ok(())
     }
 
-    async fn expire(&self, id: &str) {
-        loop {
-            let read_at = self.traces.lock().get(id).map(|ring| ring.read_at);
-            let left = read_at.and_then(|at| (at + UNREAD_MAX).checked_sub(self.env.now()));
-            match left.filter(|left| !left.is_zero()) {
-                Some(left) => self.env.sleep(left).await,
-                None => break,
+    async fn expire(&self, trace: &Definition) {
+        self.env.sleep(trace.remaining).await;
+        self.refresh_mask(&self.traces.lock());
+
+        self.env.sleep(KEPT_AFTER_END).await;
+        self.traces.lock().remove(&trace.id);
+    }
+
+    /// Leaves only the bits of the traces that are recording.
+    fn refresh_mask(&self, traces: &BTreeMap<String, Ring>) {
+        let now = self.env.now();
+        let mask = traces
+            .values()
+            .filter(|ring| now < ring.ends_at)
+            .fold(0, |mask, ring| mask | bit(&ring.client_id));
+        self.mask.store(mask, Ordering::Relaxed);
+    }
+
+    pub(super) fn list(&self) -> Vec<ListedTrace> {
+        let now = self.env.now();
+        let now_ms = self.env.wall_ms();
+        let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
+
+        let traces = self.traces.lock();
+        let listed = traces.iter().map(|(id, ring)| {
+            let left_ms = millis(ring.ends_at) - millis(now);
+            ListedTrace {
+                id: id.clone(),
+                client_id: ring.client_id.clone(),
+                ends_at_ms: now_ms.saturating_add(left_ms),
+                remaining_ms: u64::try_from(left_ms).unwrap_or(0),
             }
-        }
-        self.stop(id);
+        });
+        listed.collect()
     }
 
     pub(super) fn definition(&self, id: &str) -> Option<Definition> {
@@ -264,9 +320,8 @@ impl Tracer {
     }
 
     pub(super) fn read(&self, id: &str, from: Option<Position>) -> Option<Recorded> {
-        let mut traces = self.traces.lock();
-        let ring = traces.get_mut(id)?;
-        ring.read_at = self.env.now();
+        let traces = self.traces.lock();
+        let ring = traces.get(id)?;
         let from = from
             .filter(|from| from.0 == ring.identity)
             .map_or(0, |from| from.1);
@@ -281,17 +336,25 @@ impl Tracer {
     /// Removes a trace, and returns whether the trace existed.
     pub(super) fn stop(&self, id: &str) -> bool {
         let mut traces = self.traces.lock();
-        let removed = traces.remove(id);
-        let bits = traces.values().map(|ring| bit(&ring.client_id));
-        let mask = bits.fold(0, |mask, bit| mask | bit);
-        self.mask.store(mask, Ordering::Relaxed);
-        removed.is_some()
+        if traces.remove(id).is_none() {
+            return false;
+        }
+        self.refresh_mask(&traces);
+
+        let mut stopped = self.stopped.lock();
+        stopped.push_front(id.to_owned());
+        stopped.truncate(STOPPED_MAX);
+        true
     }
 }
 
 // === impl Ring ===
 
 impl Ring {
+    fn records(&self, client_id: &str, now: Duration) -> bool {
+        self.client_id == client_id && now < self.ends_at
+    }
+
     fn push(&mut self, event: Event) {
         self.bytes += memory_of(&event);
         self.events.push_back(event);

@@ -1,13 +1,19 @@
 //! `mainstem mqtt trace`.
 
-use std::{io::Write, process::ExitCode, time::Duration};
+use std::{
+    io::{self, Write},
+    process::ExitCode,
+    time::Duration,
+};
 
 use clap::Args;
 use mainstem_admin_api::mqtt::requests::{EventsQuery, OfTrace, StartTrace};
 use mainstem_broker::mqtt_api::{
-    Event, EventKind, TRACE_SECONDS_DEFAULT, TRACE_SECONDS_MAX, Trace, TracePage,
+    Event, EventKind, TRACE_SECONDS_DEFAULT, TRACE_SECONDS_MAX, Trace, TraceList, TracePage,
 };
+use mainstem_env::Env;
 use mainstem_process::escape;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::remote_command::{
     CommandError,
@@ -20,11 +26,17 @@ use crate::units;
 
 /// The interval between reads of the trace's events.
 const READ_PAUSE: Duration = Duration::from_millis(200);
+/// The timeout of a request, which also delays Ctrl-C. A node waits half as long for the others.
+const RESPONSE_WAIT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Args)]
 pub(crate) struct TraceArguments {
     /// The client id. It need not be connected.
-    client_id: String,
+    #[arg(required_unless_present = "list")]
+    client_id: Option<String>,
+    /// List the running traces, and the ended ones whose packets are still kept.
+    #[arg(long, conflicts_with_all = ["client_id", "seconds"])]
+    list: bool,
     /// The duration of the trace, such as 5m, and at most 1h. A number counts seconds.
     #[arg(
         long = "for",
@@ -33,6 +45,32 @@ pub(crate) struct TraceArguments {
         value_parser = parse_length,
     )]
     seconds: u32,
+}
+
+/// The signals that end the command. They are caught, because the trace would otherwise go on.
+struct Interruptions {
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl Interruptions {
+    fn catch() -> io::Result<Self> {
+        Ok(Self {
+            interrupt: signal(SignalKind::interrupt())?,
+            terminate: signal(SignalKind::terminate())?,
+        })
+    }
+
+    /// Waits for `pause`. If a signal comes first, returns the exit code that a shell reports for it.
+    async fn within(&mut self, pause: Duration) -> Option<ExitCode> {
+        let env = Env::real();
+        tokio::select! {
+            biased;
+            _ = self.interrupt.recv() => Some(ExitCode::from(130)),
+            _ = self.terminate.recv() => Some(ExitCode::from(143)),
+            () = env.sleep(pause) => None,
+        }
+    }
 }
 
 fn parse_length(text: &str) -> Result<u32, String> {
@@ -72,13 +110,14 @@ fn line(event: &Event) -> String {
     words.join(" ")
 }
 
-/// Prints the events until the trace ends.
+/// Prints the events until the trace ends, or until a signal comes, whose exit code is returned.
 fn follow(
     client: &Client,
     trace: Trace,
     is_json: bool,
+    interruptions: &mut Interruptions,
     out: &mut dyn Write,
-) -> Result<(), CommandError> {
+) -> Result<Option<ExitCode>, CommandError> {
     let mut unreachable = Vec::new();
     warn_of(trace.unreachable, &mut unreachable);
     let mut query = EventsQuery {
@@ -106,26 +145,62 @@ fn follow(
 
         query.cursor = page.next;
         if query.cursor.is_none() {
-            return Ok(());
+            return Ok(None);
         }
-        std::thread::sleep(READ_PAUSE);
+        if let Some(code) = client.block_on(interruptions.within(READ_PAUSE)) {
+            return Ok(Some(code));
+        }
     }
+}
+
+fn list(client: &Client, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+    let traces: TraceList = client.get("/api/v1/mqtt/traces")?;
+    warn_of(traces.unreachable.clone(), &mut Vec::new());
+    if traces.items.is_empty() && !options.json {
+        eprintln!("mainstem: no traces; start one with `mainstem mqtt trace CLIENT_ID`");
+    }
+
+    output::show(options, &traces, |traces| {
+        let lines = traces.items.iter().map(|trace| {
+            format!(
+                "client_id={} recording={} ends_at={} id={}",
+                escape::value(&trace.client_id),
+                trace.remaining_ms > 0,
+                time(Some(trace.ends_at_ms)),
+                escape::value(&trace.id),
+            )
+        });
+        lines.collect()
+    })
 }
 
 impl TraceArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-        let client = Client::new(options)?;
+        let client = Client::new(options)?.waiting(RESPONSE_WAIT);
+        let Some(client_id) = self.client_id.clone() else {
+            return list(&client, options);
+        };
+
+        let mut interruptions = client
+            .block_on(async { Interruptions::catch() })
+            .map_err(CommandError::Runtime)?;
         let start = StartTrace {
-            client_id: self.client_id.clone(),
+            client_id,
             seconds: Some(self.seconds),
         };
         let trace: Trace = client.post("/mqtt/traces/start", &start)?;
         let client_id = escape::value(&trace.client_id);
         eprintln!("mainstem: tracing {client_id} for {} s", trace.seconds);
+
         let id = trace.id.clone();
-        let code = listing::print(|out| follow(&client, trace, options.json, out))?;
-        // A failure is ignored, because the nodes remove a trace that nobody reads.
+        let mut interrupted = None;
+        let printed = listing::print(|out| {
+            interrupted = follow(&client, trace, options.json, &mut interruptions, out)?;
+            Ok(())
+        });
+
+        // A failure is ignored, because the trace ends by itself.
         let _ = client.post::<OfTrace>("/mqtt/traces/stop", &OfTrace { id });
-        Ok(code)
+        printed.map(|code| interrupted.unwrap_or(code))
     }
 }

@@ -1,16 +1,16 @@
 import { useEffect, useState } from "preact/hooks";
 
 import { ApiError, change, read } from "../../api/client";
-import { asError } from "../../api/hooks";
+import { asError, useRead } from "../../api/hooks";
 import type { Item, Read, Unreachable } from "../../api/types";
 import { mainstem } from "../../lib/commands";
-import { plural, recent } from "../../lib/format";
-import { go, type Place } from "../../lib/router";
+import { dateTime, plural, recent } from "../../lib/format";
+import { go, link, type Place } from "../../lib/router";
 import { pause } from "../../lib/wait";
 import { Change } from "../../ui/dialog";
 import { type Fields, Input, useAction } from "../../ui/form";
 import { Card, Heading } from "../../ui/layout";
-import { Badge, Empty, Failure, Missing, Notice } from "../../ui/notices";
+import { Badge, Empty, Failure, Loading, Missing, Notice } from "../../ui/notices";
 import { Table } from "../../ui/table";
 import { Bytes, Code, Text } from "../../ui/text";
 
@@ -24,6 +24,8 @@ interface Recorded {
   events: (Event & { number: number })[];
   dropped: number;
   isOver?: boolean;
+  /** Whether the nodes no longer have the trace. */
+  isGone?: boolean;
   unreachable?: Unreachable[];
   error?: Error;
 }
@@ -49,9 +51,9 @@ function useRecorded(id: string, isStopped: boolean): Recorded {
           cursor = next;
         } catch (thrown) {
           if (controller.signal.aborted) return;
-          const isOver = thrown instanceof ApiError && thrown.status === 404;
-          setRecorded((old) => ({ ...old, isOver, error: isOver ? undefined : asError(thrown) }));
-          if (isOver) return;
+          const isGone = thrown instanceof ApiError && thrown.status === 404;
+          setRecorded((old) => ({ ...old, isOver: isGone, isGone, error: isGone ? undefined : asError(thrown) }));
+          if (isGone) return;
         }
         await pause(READ_PAUSE_MS, signal);
       }
@@ -83,9 +85,12 @@ function Details({ event: { fields, message } }: { event: Event }) {
   );
 }
 
+const TraceState = ({ isRunning }: { isRunning: boolean }) =>
+  isRunning ? <Badge tone="good">Recording</Badge> : <Badge>Ended</Badge>;
+
 function Trace({ id, client }: { id: string; client: string }) {
   const [isStopped, setStopped] = useState(false);
-  const { events, dropped, isOver = false, unreachable, error } = useRecorded(id, isStopped);
+  const { events, dropped, isOver = false, isGone, unreachable, error } = useRecorded(id, isStopped);
   const action = useAction();
   const isRunning = !isOver && !isStopped;
   const stop = async () => {
@@ -97,7 +102,7 @@ function Trace({ id, client }: { id: string; client: string }) {
       <strong>
         <Text of={client} />
       </strong>
-      <Badge tone={isRunning ? "good" : "plain"}>{isRunning ? "Recording" : "Ended"}</Badge>
+      <TraceState isRunning={isRunning} />
       {isRunning && (
         <button type="button" class="small" onClick={() => action.run(stop)}>
           Stop
@@ -110,8 +115,13 @@ function Trace({ id, client }: { id: string; client: string }) {
       <Failure error={action.error ?? error} />
       <Missing nodes={unreachable} />
       {dropped > 0 && <Notice tone="warn">The trace has missed {plural(dropped, "event")}.</Notice>}
+      {isGone && (
+        <Notice tone="warn">
+          The nodes no longer have this trace. It was stopped, has expired, or was lost in a restart.
+        </Notice>
+      )}
       {events.length === 0 ? (
-        <Empty title={isRunning ? "Waiting for packets" : "No packets"} />
+        !isGone && <Empty title={isRunning ? "Waiting for packets" : "No packets"} />
       ) : (
         <Table
           label="Packets"
@@ -146,21 +156,53 @@ export function StartTrace({ client }: { client?: string }) {
   );
 }
 
+function TraceList() {
+  const { data, error } = useRead("/mqtt/traces", undefined);
+  return (
+    <Card>
+      <Failure error={error} isStale={!!data} />
+      <Missing nodes={data?.unreachable} />
+      {!data && !error && <Loading />}
+      {data?.items.length === 0 && (
+        <Empty title="No trace is running" command={mainstem("mqtt trace pump-1")}>
+          Start one to see what a device sends and gets, or why it is rejected. In a terminal:
+        </Empty>
+      )}
+      {!!data?.items.length && (
+        <Table
+          label="Traces"
+          items={data.items}
+          id={(trace) => trace.id}
+          columns={[
+            [
+              "Client id",
+              ({ id, client_id: client }) => (
+                <a href={link("/traces", { id, client })}>
+                  <Text of={client} />
+                </a>
+              ),
+            ],
+            ["State", (trace) => <TraceState isRunning={trace.remaining_ms > 0} />],
+            ["Until", (trace) => dateTime(trace.ends_at_ms), "nowrap"],
+          ]}
+        />
+      )}
+    </Card>
+  );
+}
+
 export function Traces({ query: { id, client } }: Place) {
   return (
     <>
       <Heading title="Traces" about={`Debug one MQTT client by watching its last ${EVENTS_MAX} packets.`}>
+        {id && (
+          <a class="button" href={link("/traces")}>
+            All traces
+          </a>
+        )}
         <StartTrace client={client} />
       </Heading>
-      {id ? (
-        <Trace key={id} id={id} client={client ?? ""} />
-      ) : (
-        <Card>
-          <Empty title="No trace is open" command={mainstem("mqtt trace pump-1")}>
-            Start one to see what a device sends and gets, or why it is rejected. In a terminal:
-          </Empty>
-        </Card>
-      )}
+      {id ? <Trace key={id} id={id} client={client ?? ""} /> : <TraceList />}
     </>
   );
 }
