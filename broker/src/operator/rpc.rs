@@ -13,7 +13,6 @@ use mainstem_broker_core::{
     rights::UNCHECKED,
     traffic::TopicRates,
 };
-use mainstem_broker_mqtt::lag_time::LagTime;
 use mainstem_broker_security::{BanTarget, Denial};
 use mainstem_env::BoxFuture;
 use mainstem_peers::Service;
@@ -25,7 +24,7 @@ use super::{
     api::{Config, ConfigsAltered, NodeSample, NodeTraffic, NodeUsage, OpenTransaction},
     change::Task,
     ends::Bounds,
-    groups::{Commit, ReadPosition, Snapshot},
+    groups::{Commit, ReadPosition, Snapshot, Unread},
     produce::Appended,
 };
 use crate::backup::{Backups, NewestJob};
@@ -66,7 +65,7 @@ pub(crate) enum Request {
 pub(crate) enum Answer {
     /// The start and end offsets of those requested partitions that the answering node leads.
     Ends(Vec<(PartitionId, Bounds)>),
-    LagTimes(Vec<(ReadPosition, LagTime)>),
+    LagTimes(Vec<(ReadPosition, Unread)>),
     Appended(Appended),
     Groups(Scan<Snapshot>),
     Group(Box<Snapshot>),

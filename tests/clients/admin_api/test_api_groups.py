@@ -52,7 +52,7 @@ def test_members_and_lag_are_those_of_the_consumers(broker, api, protocol):
         until(is_balanced, "two members with partitions", LIMIT_S)
         shown = api.get("/groups/show", id=group) | AGEING
         kind = {"group_type": protocol, "protocol_type": "consumer", "uncommitted_partitions": 2}
-        kind |= {"last_commit_ms": ANY, **AGEING}
+        kind |= {"last_commit_ms": ANY, "lost": 0, **AGEING}
         assert shown == {"id": group, "node": 1, "state": "Stable", "members": 2, "lag": 6, **kind}
         assert api.items("/groups", search=group) == [shown]
         owned = {name: sorted(one.partition for one in it.assignment()) for name, it in consumers.items()}

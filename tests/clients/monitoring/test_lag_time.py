@@ -99,7 +99,7 @@ def test_markers_and_aborted_records_have_no_age(broker):
         becomes(lambda: hours(group(broker, "ledger")), expected[1])
         becomes(lambda: backlog(broker, "ledger"), expected)
     commit(broker, "ledger", "ledger", {0: 3})
-    assert (group(broker, "ledger")["lag"], group(broker, "ledger")["lag_time"]["seconds"]) == (1, 0)
+    assert (group(broker, "ledger")["lag"], group(broker, "ledger")["lag_time"]["seconds"]) == (0, 0)
     fill(broker, "ledger", 2)
     assert hours(group(broker, "ledger")) == 2
 

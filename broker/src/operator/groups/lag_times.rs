@@ -1,4 +1,4 @@
-//! Fetches the lag time of many commits, with one batched request to each leader.
+//! Measures the lag of many commits in records and in time, with one batched request to each leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,11 +8,12 @@ use std::{
 
 use futures_util::{StreamExt, stream};
 use mainstem_broker_core::{leader_of, query::fanout};
+use mainstem_broker_groups::ShareOffset;
 use mainstem_broker_mqtt::lag_time::LagTime;
 use mainstem_metadata::{FeatureLevel, Image};
 use mainstem_record::{BrokerId, Offset};
 
-use super::{Commit, ReadPosition, id_of, lag};
+use super::{Commit, ReadPosition, Unread, id_of};
 use crate::operator::{
     Operator,
     ends::Ends,
@@ -30,7 +31,16 @@ const SEARCH_WAIT: Duration = Duration::from_secs(2);
 pub(super) struct LagTimes<'a> {
     image: Arc<Image>,
     ends: &'a Ends,
-    found: BTreeMap<ReadPosition, LagTime>,
+    found: BTreeMap<ReadPosition, Unread>,
+}
+
+/// Returns the first offset that a group has not finished.
+fn first_unfinished(commit: &Commit) -> Offset {
+    match commit.delivered {
+        // Retention may have removed all of a share group's unfinished records below `next`.
+        Some((next, 0)) => next,
+        _ => Offset(commit.offset),
+    }
 }
 
 // === impl LagTimes ===
@@ -40,24 +50,51 @@ impl LagTimes<'_> {
         if self.is_caught_up(commit) {
             return LagTime::ZERO;
         }
+        self.unread(commit).lag_time
+    }
+
+    /// Returns the lag in records. A consumer commits the offset after its last record, so the marker
+    /// of that record's transaction must not count as lag.
+    pub(super) fn records(&self, commit: &Commit) -> Option<i64> {
+        if self.unread(commit).is_empty {
+            return Some(0);
+        }
+        self.offsets_left(commit)
+    }
+
+    /// Returns the number of offsets that were deleted before the group had finished them.
+    pub(super) fn lost(&self, commit: &Commit) -> i64 {
+        self.position(commit)
+            .map_or(0, |(_, kept)| kept.0 - first_unfinished(commit).0.max(0))
+    }
+
+    fn unread(&self, commit: &Commit) -> Unread {
         let found = self
             .position(commit)
             .and_then(|position| self.found.get(&position));
-        found.copied().unwrap_or(LagTime::UNKNOWN)
+        found.copied().unwrap_or_default()
+    }
+
+    fn offsets_left(&self, commit: &Commit) -> Option<i64> {
+        let partition = id_of(&self.image, &commit.topic, commit.partition)?;
+        let bounds = self.ends.get(&partition)?;
+        let (next, pending) = commit.delivered.unwrap_or((Offset(commit.offset), 0));
+        let offset = ShareOffset {
+            partition,
+            start: Offset(commit.offset).max(bounds.start),
+            next: next.max(bounds.start),
+            pending,
+        };
+        Some(offset.unfinished(&self.image, bounds.end))
     }
 
     fn is_caught_up(&self, commit: &Commit) -> bool {
-        lag(&self.image, self.ends, commit) == Some(0)
+        self.offsets_left(commit) == Some(0)
     }
 
     fn position(&self, commit: &Commit) -> Option<ReadPosition> {
         let id = id_of(&self.image, &commit.topic, commit.partition)?;
-        let first = match commit.delivered {
-            // Retention may have removed all of a share group's unfinished records below `next`.
-            Some((next, 0)) => next,
-            _ => Offset(commit.offset),
-        };
-        Some((id, first.max(self.ends.get(&id)?.start)))
+        Some((id, first_unfinished(commit).max(self.ends.get(&id)?.start)))
     }
 }
 
@@ -103,12 +140,12 @@ impl Operator {
     pub(in crate::operator) async fn led_lag_times(
         &self,
         mut positions: Vec<ReadPosition>,
-    ) -> Vec<(ReadPosition, LagTime)> {
+    ) -> Vec<(ReadPosition, Unread)> {
         let core = self.core();
         // A slow object store must not use up the time of the local searches.
         positions.sort_by_cached_key(|(id, offset)| core.needs_store(*id, *offset));
         let searches = stream::iter(positions).map(|position| async move {
-            (position, self.0.first_unread.lag_time(core, position).await)
+            (position, self.0.first_unread.find(core, position).await)
         });
         let results = searches.buffer_unordered(SEARCHES_MAX);
         results

@@ -4,14 +4,14 @@ import type { Group, Item } from "../../api/types";
 import { ago, count, NONE, plural } from "../../lib/format";
 import { link, type Place } from "../../lib/router";
 import { ConfigTable } from "../../ui/configs";
-import { BehindBy, Trend } from "../../ui/lag";
+import { BehindBy } from "../../ui/lag";
 import { Card, Facts, Figures, Heading } from "../../ui/layout";
 import { Empty, Failure, Loading, Notice } from "../../ui/notices";
 import { type Column, Listing } from "../../ui/table";
 import { Code, Text } from "../../ui/text";
 import { TopicLink } from "../topics/list";
 import { DeleteGroup, DeleteOffsets } from "./delete";
-import { GroupState, Lag } from "./list";
+import { GroupState, GroupTrend, Lag } from "./list";
 import { Reset } from "./reset";
 
 function Offsets({ id, isShare }: { id: string; isShare: boolean }) {
@@ -51,7 +51,7 @@ function Offsets({ id, isShare }: { id: string; isShare: boolean }) {
 }
 
 function Members({ id }: { id: string }) {
-  const members = useListing("/groups/members", { id });
+  const members = useListing("/groups/members", { id }, "members");
   const assigned = ({ assignment }: Item<"/groups/members">) =>
     Object.entries(assignment)
       .map(([topic, partitions]) => `${topic}: ${partitions.join(", ")}`)
@@ -111,11 +111,17 @@ export function GroupPage({ query }: Place) {
               ["State", <GroupState group={group} />],
               ["Lag", count(group.lag)],
               ["Behind by", <BehindBy of={group.lag_time} />],
-              ["Trend", <Trend of={group.lag_time} />],
+              ["Trend", <GroupTrend group={group} />],
               ["Last commit", group.last_commit_ms === null ? NONE : ago(group.last_commit_ms)],
               ["Members", count(group.members)],
             ]}
           />
+          {group.lost > 0 && (
+            <Notice tone="warn">
+              The group has lost up to {plural(group.lost, "record")} that it had not read before the deletion. The lag
+              counts only what is still stored.
+            </Notice>
+          )}
           {!!group.uncommitted_partitions && (
             <Notice tone="warn">
               The lag omits {plural(group.uncommitted_partitions, "partition")} without a commit.
