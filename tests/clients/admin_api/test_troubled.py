@@ -2,6 +2,7 @@
 
 import json
 import re
+import time
 from contextlib import ExitStack, closing
 
 import pytest
@@ -168,7 +169,7 @@ def test_the_overview_leads_to_each_explanation(fleet, visit, size):
         counts.get_by_role("link", name=state.replace("_", " ")).click()
         expect(console.rows("Devices in trouble").last).to_contain_text(text)
     console.open("/devices")
-    expect(cell(console.rows("Lost, without a session"), "Client id")).to_have_text(LOST)
+    expect(cell(console.row("In trouble, without a session", "site-lost"), "Client id")).to_have_text(LOST)
     console.look(f"trouble-devices-{size[0]}")
     console.open("/devices", state="troubled")
     expect(console.row("Devices in trouble", "site-stranger")).to_contain_text(HTML)
@@ -184,6 +185,57 @@ def test_the_overview_leads_to_each_explanation(fleet, visit, size):
     expect(console.page.get_by_role("dialog")).to_contain_text("Partly allowed")
     console.page.keyboard.press("Escape")
     console.look(f"trouble-denials-{size[0]}")
+
+
+def test_silent_devices_are_listed_whichever_node_they_have_published_at(nodes, visit):
+    api = Api(nodes[0])
+    names = ("quiet-denied", "quiet-moves", "quiet-never", "quiet-once", "quiet-pings", "quiet-talks")
+    clients = {name: connect(nodes[number % 4], name) for number, name in enumerate(names)}
+
+    def published_ms(client_id):
+        return api.get("/mqtt/device", client_id=client_id)["last_published_ms"]
+
+    def move(client_id, node):
+        clients[client_id].leave()
+        clients[client_id] = connect(node, client_id)
+
+    clients["quiet-once"].store("news/1")
+    connect(nodes[0], "quiet-gone").leave()
+    wait_states(api, dict.fromkeys(names, "silent"), prefix="quiet-", silent_seconds=2, limit=4)
+
+    # Only an accepted publish ends a silence.
+    later_ms = time.time() * 1000 - 500
+    clients["quiet-pings"].send(b"\xc0\0")
+    assert clients["quiet-denied"].publish("forbidden/1", b"x", 1) == 0x87
+    clients["quiet-talks"].store("news/1")
+    move("quiet-never", nodes[1])
+    move("quiet-once", nodes[3])
+    move("quiet-moves", nodes[2])
+    clients["quiet-moves"].store("news/1")
+    move("quiet-moves", nodes[1])
+
+    listed = api.items("/mqtt/troubled", prefix="quiet-", silent_seconds=2)
+    still_silent = [one["client_id"] for one in listed if one["verdict"]["at_ms"] < later_ms]
+    assert still_silent == ["quiet-denied", "quiet-never", "quiet-once", "quiet-pings"]
+    assert published_ms("quiet-once") < later_ms < published_ms("quiet-moves")
+    assert published_ms("quiet-never") is None
+    assert states(api, prefix="quiet-", silent_seconds=3600) == {}
+    assert "silent" not in states(api).values()
+    for query in ({"silent_seconds": 0}, {"silent_seconds": 1, "state": "lost"}):
+        assert api.get_status("/mqtt/troubled", **query) == 400
+
+    line = nodes[3].cli("mqtt", "troubled", "--silent", "2s", "--search", "ET-ONCE").stdout
+    assert re.fullmatch(r"client_id=quiet-once state=silent .* last published \d+ s ago.*\n", line)
+    assert "\nlast_publish at=20" in nodes[3].cli("mqtt", "device", "quiet-once").stdout
+    console = visit(nodes[0])
+    console.open("/devices/show", id="quiet-once")
+    console.log_in(ADMIN, nodes[0].admin_password)
+    expect(console.main).to_contain_text(re.compile(r"Last published\s*20"))
+
+    # The other tests count the lost and the failing devices.
+    clients["quiet-denied"].store("news/1")
+    for client in clients.values():
+        client.leave()
 
 
 def test_a_viewer_sees_no_filter_that_a_deny_hides(fleet):
@@ -447,6 +499,8 @@ def test_disconnects_survive_a_restart_with_presence(make_broker, has_emqx_reaso
     node.restart()
     api = Api(node)
     wait_states(api, {"lost": "lost"})
+    lost_s = time.time() - before[0]["at_ms"] / 1000
+    assert api.get("/mqtt/troubled/summary")["covered_seconds"] >= int(lost_s)
     assert api.get("/mqtt/device", client_id="lost", missing=True)["disconnects"] == before
     query = {"client_id": "returned", "missing": True}
     until(lambda: "the client disconnected" in str(api.send("GET", "/mqtt/device", query)), "why")

@@ -30,8 +30,8 @@ def test_the_plot_moves_and_the_overview_leads_to_a_device_that_takes_a_command(
     # The flapping device comes and goes.
     expect(console.tile("Devices online")).to_contain_text(re.compile(r"19[34] of 20\d"))
     expect(console.main.get_by_role("list", name="Groups with most lag")).to_contain_text("analytics")
-    expect(console.tile("Waiting commands")).to_contain_text("18 for 9 offline devices", timeout=COUNTED_MS)
-    console.tile("Waiting commands").click()
+    expect(console.tile("Waiting messages")).to_contain_text("18 for 9 offline devices", timeout=COUNTED_MS)
+    console.tile("Waiting messages").click()
     expect(console.rows("Devices")).to_have_count(9)
     console.main.get_by_role("link", name="dublin-cellar").click()
     expect(console.rows("Waiting messages")).to_have_count(3)
@@ -112,7 +112,7 @@ def test_every_page_loads_and_fits_the_window(visit, demo, size):
 
 def test_a_search_finds_a_rejected_device_and_the_sidebar_does_not_deny_security(visit, demo):
     console = visit(demo)
-    console.open("/devices", prefix="gate")
+    console.open("/devices", search="gate")
     expect(console.page.locator(".account")).to_contain_text("No login required")
     expect(console.rows("In trouble, without a session")).to_contain_text("the password is wrong")
     console.look("search-rejected")

@@ -48,16 +48,16 @@ def test_which_devices_are_offline_with_commands_waiting(console, broker, device
     publish_all(broker, "commands/valve/set", ["open"])
     expect(console.tile("Devices online")).to_have_text("Devices online 1 of 4")
     expect(console.tile("Devices offline").locator("strong")).to_have_text("3")
-    expect(console.tile("Waiting commands")).to_contain_text("4 for 2 offline devices", timeout=COUNTED_MS)
+    expect(console.tile("Waiting messages")).to_contain_text("4 for 2 offline devices", timeout=COUNTED_MS)
 
-    console.tile("Waiting commands").click()
+    console.tile("Waiting messages").click()
     rows = console.rows("Devices")
     expect(cell(rows, "Client id")).to_have_text(["pump", "valve"])
     expect(cell(rows, "Waiting")).to_have_text(["3", "1"])
     expect(cell(rows, "Last disconnect")).to_have_text(["The client disconnected"] * 2)
     tabs = console.main.get_by_role("navigation").get_by_role("link")
     # The two publishers have closed their sockets without a DISCONNECT, and so are lost.
-    expect(tabs).to_have_text(["All 4", "Online 1", "Offline 3", "Offline with commands 2", "In trouble 2", "Busiest"])
+    expect(tabs).to_have_text(["All 4", "Online 1", "Offline 3", "Offline with messages 2", "In trouble 2", "Busiest"])
 
     console.open("/clients")
     expect(cell(rows, "Client id")).to_have_text(["awake"])

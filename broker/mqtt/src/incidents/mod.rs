@@ -13,7 +13,11 @@ use std::{
     borrow::Cow,
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     ops::Bound,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -30,7 +34,7 @@ use crate::mqtt_api::{
 /// The window in which disconnects, takeovers and failed logins are counted.
 pub(crate) const RECENT_MS: i64 = 5 * 60_000;
 /// The time for which a lost, rejected or failing device is listed.
-const LISTED_MS: i64 = 7 * 86_400_000;
+pub(crate) const LISTED_MS: i64 = 7 * 86_400_000;
 /// The time for which a connection counts as throttled after reporting a pause.
 pub(crate) const THROTTLED_MS: i64 = 30_000;
 /// The age up to which a connection that closes without a DISCONNECT is an [`EarlyLoss`].
@@ -104,6 +108,10 @@ pub(crate) struct SuspectSearch<'a> {
 }
 
 pub(crate) struct Incidents {
+    /// The node's uptime at which the tables began to fill.
+    pub(crate) began_at: Duration,
+    /// The time of the oldest disconnect that this node has read in `mqtt.presence`, or `i64::MAX`.
+    oldest_presence_ms: AtomicI64,
     /// The last irregular disconnects of each client, newest first.
     ends: Mutex<ClientTable<Vec<NotedEnd>>>,
     /// The losses at this node, and in the partitions of `mqtt.presence` that this node leads,
@@ -151,7 +159,10 @@ fn listed_since_ms(state: DeviceState, now_ms: i64) -> i64 {
         DeviceState::Lost | DeviceState::Rejected | DeviceState::Failing => now_ms - LISTED_MS,
         DeviceState::Flapping | DeviceState::SharedId => now_ms - RECENT_MS,
         DeviceState::Throttled => now_ms - THROTTLED_MS,
-        DeviceState::Withheld | DeviceState::Online | DeviceState::Offline => i64::MIN,
+        DeviceState::Withheld
+        | DeviceState::Online
+        | DeviceState::Offline
+        | DeviceState::Silent => i64::MIN,
     }
 }
 
@@ -165,9 +176,13 @@ impl UserKey {
     }
 }
 
-impl Default for Incidents {
-    fn default() -> Self {
+// === impl Incidents ===
+
+impl Incidents {
+    pub(crate) fn new(began_at: Duration) -> Self {
         Self {
+            began_at,
+            oldest_presence_ms: AtomicI64::new(i64::MAX),
             ends: Mutex::new(ClientTable::new(TABLE_BYTES_MAX)),
             losses: Mutex::new(ClientTable::new(LOSSES_BYTES_MAX)),
             rejected_devices: Mutex::new(ClientTable::new(TABLE_BYTES_MAX)),
@@ -179,11 +194,18 @@ impl Default for Incidents {
             takeovers: Mutex::default(),
         }
     }
-}
 
-// === impl Incidents ===
+    /// Notes that `mqtt.presence` has recorded the losses since `at_ms`.
+    pub(crate) fn note_presence(&self, at_ms: i64) {
+        self.oldest_presence_ms.fetch_min(at_ms, Ordering::Relaxed);
+    }
 
-impl Incidents {
+    /// Returns the time for which `mqtt.presence` is known to have recorded the losses.
+    pub(crate) fn presence_age_ms(&self, now_ms: i64) -> i64 {
+        let oldest_ms = self.oldest_presence_ms.load(Ordering::Relaxed);
+        now_ms.saturating_sub(oldest_ms).max(0)
+    }
+
     /// Notes a loss, a takeover, or a disconnect that has closely followed another one.
     pub(crate) fn note_end(&self, client_id: &Arc<str>, user: UserKey, noted: NotedEnd) {
         let end = &noted.end;
@@ -338,7 +360,7 @@ impl Incidents {
             DeviceState::Failing => search.run(&self.failing, |failure| failure.at_ms >= since_ms),
             DeviceState::Withheld => search.run(&self.withheld, |_| true),
             DeviceState::Throttled => search.run(&self.throttled, |pause| pause.at_ms >= since_ms),
-            DeviceState::Online | DeviceState::Offline => Vec::new(),
+            DeviceState::Online | DeviceState::Offline | DeviceState::Silent => Vec::new(),
         }
     }
 
@@ -354,7 +376,7 @@ impl Incidents {
             DeviceState::Failing => self.failing.lock().evicted_ms(),
             DeviceState::Withheld => self.withheld.lock().evicted_ms(),
             DeviceState::Throttled => self.throttled.lock().evicted_ms(),
-            DeviceState::Online | DeviceState::Offline => None,
+            DeviceState::Online | DeviceState::Offline | DeviceState::Silent => None,
         };
         evicted_ms >= Some(listed_since_ms(state, now_ms))
     }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Binary, LastDisconnect, Retained, Session, Unreachable};
+use super::{Binary, DeviceVerdict, LastDisconnect, Retained, Session, Unreachable};
 
 /// A count of retained messages or of a session's waiting messages, which may have stopped early to
 /// bound the work.
@@ -59,6 +59,8 @@ pub struct ListedDevice {
     pub waiting: Option<MessageCount>,
     /// The time and reason of this client's last disconnect. `None` if no node remembers one.
     pub last_disconnect: Option<LastDisconnect>,
+    /// The verdict on the device. `None` unless the device is in trouble.
+    pub trouble: Option<DeviceVerdict>,
 }
 
 /// A retained message with the start of the payload.

@@ -43,6 +43,8 @@ impl Reporter {
         let Some(record) = Presence::from_json(value) else {
             return;
         };
+        incidents.note_presence(record.ts);
+
         let user = UserKey::of(record.username.as_deref());
         match self
             .end_unless_retired(&record)

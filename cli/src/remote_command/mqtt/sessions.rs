@@ -222,13 +222,13 @@ fn device_row(device: &ListedDevice) -> String {
     };
     let trouble = device.trouble.as_ref().map(|verdict| verdict.state.name());
     format!(
-        "client_id={} online={} trouble={} waiting={} offline_since={} disconnect_reason={} \
+        "client_id={} online={} waiting={} trouble={} offline_since={} disconnect_reason={} \
          user={} node={} subscriptions={} in_flight={} expiry={expiry} expires_at={} \
          awaiting_release={} will={}",
         escape::value(&session.client_id),
         session.online,
-        optional(trouble),
         number(waiting),
+        optional(trouble),
         time(session.offline_since_ms),
         disconnect_reason(device),
         optional(session.user.as_deref()),

@@ -5,12 +5,12 @@ import { atLeast, dateTime, NONE } from "../../lib/format";
 import { link, type Place } from "../../lib/router";
 import { Search } from "../../ui/form";
 import { Card, Heading, Tabs } from "../../ui/layout";
-import { Badge, Empty, NoMatch } from "../../ui/notices";
+import { Badge, Empty } from "../../ui/notices";
 import { type Column, Listing } from "../../ui/table";
 import { Code, Text } from "../../ui/text";
 import { Busiest } from "./busiest";
 import { Presence, Reason } from "./state";
-import { LostWithoutSession, TroubledDevices, troubleTotal } from "./trouble";
+import { StateBadge, TroubledDevices, TroubledWithoutSession, troubleTotal } from "./trouble";
 
 type Device = Item<"/mqtt/devices">;
 
@@ -43,7 +43,14 @@ const COLUMNS: Column<Device>[] = [
       </a>
     ),
   ],
-  ["State", (device) => <Presence online={device.online} />],
+  [
+    "State",
+    ({ online, trouble }) => (
+      <>
+        <Presence online={online} /> {trouble && <StateBadge of={trouble.state} />}
+      </>
+    ),
+  ],
   ["Waiting", (device) => <Waiting of={device.waiting} />, "number"],
   ["Since", (device) => dateTime(device.client?.connected_at_ms ?? device.offline_since_ms), "nowrap"],
   ["Last disconnect", ({ last_disconnect: last }) => (last ? <Reason of={last.reason} /> : NONE)],
@@ -54,17 +61,18 @@ const COLUMNS: Column<Device>[] = [
 ];
 
 function States({ query, current }: { query: Place["query"]; current: State }) {
+  const { search, user, address } = query;
   const fleet = useRead("/mqtt/fleet", undefined).data;
   const trouble = useRead("/mqtt/troubled/summary", undefined).data;
   // The totals are those of the whole fleet, so they would be wrong for a search.
-  const totals = (query.prefix ?? query.user ?? query.address) ? undefined : fleet;
+  const totals = (search ?? user ?? address) ? undefined : fleet;
   const isComplete = totals?.unreachable.length === 0;
   const waiting = totals?.waiting;
   const labels: Record<State, [name: string, total?: string | null]> = {
     all: ["All", totals && atLeast(totals.online + totals.offline, isComplete)],
     online: ["Online", totals && atLeast(totals.online, isComplete)],
     offline: ["Offline", totals && atLeast(totals.offline, isComplete)],
-    waiting: ["Offline with commands", waiting && atLeast(waiting.devices, waiting.complete)],
+    waiting: ["Offline with messages", waiting && atLeast(waiting.devices, waiting.complete)],
     troubled: ["In trouble", totals && trouble && troubleTotal(trouble)],
     busiest: ["Busiest"],
   };
@@ -72,7 +80,7 @@ function States({ query, current }: { query: Place["query"]; current: State }) {
     <Tabs
       current={current}
       names={STATE_NAMES}
-      href={(state) => link("/devices", { ...query, trouble: undefined, state: state === "all" ? undefined : state })}
+      href={(state) => link("/devices", { search, user, address, state: state === "all" ? undefined : state })}
       label={(state) => (
         <>
           {labels[state][0]} <span class="total">{labels[state][1]}</span>
@@ -83,7 +91,7 @@ function States({ query, current }: { query: Place["query"]; current: State }) {
 }
 
 function Nothing({ state }: { state: State }) {
-  if (state === "waiting") return <Empty title="No command waits for an offline device" />;
+  if (state === "waiting") return <Empty title="No message waits for an offline device" />;
   if (state === "offline") return <Empty title="No device is offline" />;
   return (
     <Empty
@@ -96,10 +104,12 @@ function Nothing({ state }: { state: State }) {
 }
 
 function Sessions({ query, state }: { query: Place["query"]; state: SessionState }) {
-  const { prefix, user, address } = query;
-  const devices = useListing("/mqtt/devices", { prefix, user, address, ...STATES[state] });
+  const { search, user, address } = query;
+  const devices = useListing("/mqtt/devices", { search, user, address, ...STATES[state] });
   const noMatch = (
-    <NoMatch hint="Search looks at the start of a client id or an address, and at the whole user name." />
+    <Empty title="No session matches">
+      Search for any part of a client id, a whole user name, or the start of an address.
+    </Empty>
   );
   return (
     <>
@@ -107,15 +117,16 @@ function Sessions({ query, state }: { query: Place["query"]; state: SessionState
         <Listing
           label="Devices"
           of={devices}
+          isSearched
           tools={
             <>
-              <Search label="Client id starts with" name="prefix" />
+              <Search label="Search client ids" />
               <Search label="User" name="user" />
               <Search label="Address" name="address" />
             </>
           }
           id={(device) => `${device.node}/${device.client_id}`}
-          empty={(prefix ?? user ?? address) ? noMatch : <Nothing state={state} />}
+          empty={(search ?? user ?? address) ? noMatch : <Nothing state={state} />}
           columns={COLUMNS}
           minor={["Last disconnect", "User", "Address", "Protocol", "Node"]}
         />
@@ -125,7 +136,7 @@ function Sessions({ query, state }: { query: Place["query"]; state: SessionState
           Messages that wait for <a href={link("/subscriptions")}>a shared group</a> are not counted here.
         </p>
       </Card>
-      {(state === "all" || state === "offline") && !user && !address && <LostWithoutSession prefix={prefix} />}
+      {(state === "all" || state === "offline") && !user && !address && <TroubledWithoutSession search={search} />}
     </>
   );
 }
@@ -136,11 +147,11 @@ export function Devices({ query }: Place) {
     <>
       <Heading
         title="Devices"
-        about="See which MQTT clients are online, which are in trouble, and which have commands waiting."
+        about="See which MQTT clients are online, which are in trouble, and which have messages waiting."
       />
       <States query={query} current={state} />
       {state === "troubled" ? (
-        <TroubledDevices prefix={query.prefix} trouble={query.trouble} />
+        <TroubledDevices search={query.search} trouble={query.trouble} />
       ) : state === "busiest" ? (
         <Busiest filter={query.filter} />
       ) : (

@@ -5,7 +5,7 @@ import { useState } from "preact/hooks";
 import { read } from "../../api/client";
 import { usePages } from "../../api/hooks";
 import type { Item, Parameters, Read } from "../../api/types";
-import { atLeast, dateTime } from "../../lib/format";
+import { atLeast, dateTime, duration } from "../../lib/format";
 import { link } from "../../lib/router";
 import { Search } from "../../ui/form";
 import { Card } from "../../ui/layout";
@@ -31,6 +31,7 @@ const STATES: Record<DeviceVerdict["state"], [name: string, tone: Tone]> = {
   withheld: ["Withheld", "warn"],
   throttled: ["Throttled", "warn"],
   failing: ["Failing", "bad"],
+  silent: ["Silent", "warn"],
 };
 
 export const troubleLink = (trouble?: Trouble) => link("/devices", { state: "troubled", trouble });
@@ -39,6 +40,11 @@ export function troubleTotal({ counts }: TroubleSummary): string {
   const total = counts.reduce((sum, { devices }) => sum + devices, 0);
   const isComplete = counts.every(({ complete }) => complete);
   return atLeast(total, isComplete);
+}
+
+/** Says for which time the lost devices are known, if a restart has shortened it. */
+export function coverageOf(seconds?: number | null): string | undefined {
+  return typeof seconds === "number" ? `Lost devices are known only for the last ${duration(seconds)}.` : undefined;
 }
 
 export function StateBadge({ of: state }: { of: DeviceVerdict["state"] }) {
@@ -71,22 +77,29 @@ const COLUMNS: Column<Troubled>[] = [
   ["Time", ({ verdict }) => dateTime(verdict.at_ms), "nowrap"],
 ];
 
-function useTroubled(selection: Parameters<"/mqtt/troubled">) {
+function useTroubled(selection: Parameters<"/mqtt/troubled">, name = "") {
   const [isEvicted, setEvicted] = useState(false);
-  const devices = usePages<Troubled>(JSON.stringify(selection), async (paging, signal) => {
-    const page = await read("/mqtt/troubled", { ...selection, ...paging }, signal);
-    setEvicted(page.evicted);
-    return page;
-  });
+  const [coverage, setCoverage] = useState<string>();
+  const devices = usePages<Troubled>(
+    JSON.stringify(selection),
+    async (paging, signal) => {
+      const page = await read("/mqtt/troubled", { ...selection, ...paging }, signal);
+      setEvicted(page.evicted);
+      setCoverage(coverageOf(page.covered_seconds));
+      return page;
+    },
+    undefined,
+    name,
+  );
   const warning = isEvicted && (
     <Notice tone="warn">Devices may be missing, because a node has evicted older entries.</Notice>
   );
-  return { devices, warning };
+  return { devices, warning, coverage };
 }
 
-export function TroubledDevices({ prefix, trouble }: { prefix?: string; trouble?: string }) {
+export function TroubledDevices({ search, trouble }: { search?: string; trouble?: string }) {
   const state = TROUBLES.find((name) => name === trouble);
-  const { devices, warning } = useTroubled({ prefix, state });
+  const { devices, warning, coverage } = useTroubled({ search, state });
   const none = (
     <Empty title={state ? "No device is in this state" : "No device is in trouble"}>
       Devices appear here when they are lost, rejected, flapping or throttled, share an id, have topics withheld, or
@@ -104,26 +117,29 @@ export function TroubledDevices({ prefix, trouble }: { prefix?: string; trouble?
       <Listing
         label="Devices in trouble"
         of={devices}
-        tools={<Search label="Client id starts with" name="prefix" />}
+        tools={<Search label="Search client ids" />}
+        isSearched
         id={(device) => device.client_id}
-        empty={prefix ? <NoMatch hint="Search looks at the start of a client id." /> : none}
+        empty={search ? <NoMatch hint="Search for any part of a client id." /> : none}
         columns={COLUMNS}
         minor={["Time"]}
       />
+      {coverage && (state ?? "lost") === "lost" && <p class="part faint">{coverage}</p>}
     </Card>
   );
 }
 
-/** A clean session ends with its connection, so the list of sessions lacks these devices. A search finds any trouble. */
-export function LostWithoutSession({ prefix }: { prefix?: string }) {
-  const { devices, warning } = useTroubled({ prefix, state: prefix ? undefined : "lost", has_session: false });
-  const title = `${prefix ? "In trouble" : "Lost"}, without a session`;
+/** A clean session ends with its connection, so the list of sessions lacks these devices. */
+export function TroubledWithoutSession({ search }: { search?: string }) {
+  const { devices, warning } = useTroubled({ search, has_session: false }, "sessionless");
+  const title = "In trouble, without a session";
   if (!devices.data?.items.length && devices.number === 1 && !warning) return null;
   return (
     <Card title={title}>
       {warning}
       <Listing
         label={title}
+        isSearched
         of={devices}
         id={(device) => device.client_id}
         empty={null}

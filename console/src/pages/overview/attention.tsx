@@ -1,13 +1,13 @@
 import { useState } from "preact/hooks";
 
 import type { Link, Read } from "../../api/types";
-import { count, plural } from "../../lib/format";
+import { count, plural, withLocalTimes } from "../../lib/format";
 import { link } from "../../lib/router";
 import { Icon } from "../../ui/icon";
 import { Card } from "../../ui/layout";
 import { Badge, Empty, Loading, type Tone } from "../../ui/notices";
 import { Text } from "../../ui/text";
-import { troubleLink, type TroubleSummary } from "../devices/trouble";
+import { coverageOf, troubleLink, type TroubleSummary } from "../devices/trouble";
 import { isStuck } from "../links/state";
 
 type Health = Read<"/cluster/health">;
@@ -40,7 +40,7 @@ function Line({ badge: [word, tone], text, href }: { badge: readonly [string, To
   const content = (
     <>
       <Badge tone={tone}>{word}</Badge>
-      <Text of={text} max={400} />
+      <Text of={withLocalTimes(text)} max={400} />
     </>
   );
   return href ? (
@@ -95,7 +95,8 @@ export function Attention(props: AttentionProps) {
       {!health && <Loading />}
       {health && concerns.length === 0 && devices.length === 0 && (
         <Empty title="Nothing needs attention">
-          Faults of nodes, partitions, links, backups and clocks appear here, and so do devices in trouble.
+          Faults of nodes, partitions, links, backups and clocks appear here, and so do devices in trouble.{" "}
+          {coverageOf(trouble?.covered_seconds)}
         </Empty>
       )}
       <ul class="entries" aria-label="Needs attention">

@@ -12,7 +12,7 @@ import { BACKUP_STATES, newestWhole } from "../cluster/backups";
 import { troubleLink, type TroubleSummary } from "../devices/trouble";
 import { isStuck } from "../links/state";
 
-/** The age of an older count of waiting commands is shown. */
+/** The age of an older count of waiting messages is shown. */
 const FRESH_MS = 60_000;
 
 type Fleet = Read<"/mqtt/fleet">;
@@ -51,9 +51,10 @@ function offline({ offline, dormant, unreachable }: Fleet): Reading {
   return { value: atLeast(offline - dormant, unreachable.length === 0), note };
 }
 
-function lost({ counts }: TroubleSummary): Reading {
+function lost({ counts, covered_seconds: covered }: TroubleSummary): Reading {
   const { devices = 0, complete = false } = counts.find(({ state }) => state === "lost") ?? {};
-  return { value: atLeast(devices, complete), note: "in the last 7 days", tone: devices > 0 ? "bad" : undefined };
+  const note = covered === null ? "in the last 7 days" : `known for the last ${duration(covered)}`;
+  return { value: atLeast(devices, complete), note, tone: devices > 0 ? "bad" : undefined };
 }
 
 function waiting({ waiting }: Fleet): Reading {
@@ -97,7 +98,7 @@ export function FleetTiles({
       <Tile name="Devices online" href={link("/devices", { state: "online" })} of={fleet} read={online} />
       <Tile name="Devices offline" href={link("/devices", { state: "offline" })} of={fleet} read={offline} />
       <Tile name="Devices lost" href={troubleLink("lost")} of={trouble} read={lost} />
-      <Tile name="Waiting commands" href={link("/devices", { state: "waiting" })} of={fleet} read={waiting} />
+      <Tile name="Waiting messages" href={link("/devices", { state: "waiting" })} of={fleet} read={waiting} />
       <Tile name="Links" href={link("/links")} of={allLinks} read={links} />
       <Tile name="Last backup" href={link("/backups")} of={backups} read={backup} />
     </section>

@@ -2,18 +2,21 @@
 //! is not asked again, so that the request waits for at most one timeout of that node.
 
 use mainstem_broker_core::query::{
-    common::{Error, Unreachable},
+    common::{Error, Page, Unreachable},
     fanout::{self, Answers},
+    page,
 };
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::BrokerId;
 
 use super::{
+    SUSPECTS_PER_PAGE,
     evidence::Evidence,
     node::{NodeTotals, TroubleAnswer, TroubleRequest},
 };
 use crate::{
     MqttAdmin,
+    mqtt_api::TroubleSelection,
     operator::rpc::{Answer, Request},
 };
 
@@ -60,15 +63,34 @@ impl<'a> Inquiry<'a> {
         })
     }
 
-    /// Adds up the totals of all nodes.
+    /// Asks for a page of suspects, and merges the client ids of all nodes that `of` searches for.
+    pub(super) async fn suspects(
+        &mut self,
+        request: TroubleRequest,
+        of: &TroubleSelection,
+    ) -> Page<String> {
+        let scans = self.ask(request).await.of(|answer| match answer {
+            TroubleAnswer::Suspects(scan) => Some(scan),
+            _ => None,
+        });
+        page::merge(scans, SUSPECTS_PER_PAGE)
+            .filter_map(|suspect| of.search.finds(&suspect.0).then_some(suspect.0))
+    }
+
+    /// Combines the totals of all nodes. The node that has started last limits `noted_ms`.
     pub(super) async fn totals(&mut self) -> NodeTotals {
-        let mut totals = NodeTotals::default();
+        let mut totals = NodeTotals {
+            noted_ms: i64::MAX,
+            ..NodeTotals::default()
+        };
         for (_, answer) in self.ask(TroubleRequest::Totals).await.answered {
             if let TroubleAnswer::Totals(part) = answer {
                 totals.online += part.online;
                 totals.failed_logins += part.failed_logins;
                 totals.takeovers += part.takeovers;
                 totals.incomplete.extend(part.incomplete);
+                totals.noted_ms = totals.noted_ms.min(part.noted_ms);
+                totals.presence_ms = totals.presence_ms.max(part.presence_ms);
             }
         }
         totals

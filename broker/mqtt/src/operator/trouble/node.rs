@@ -1,4 +1,4 @@
-//! One node's answers to the questions about troubled devices. All are from feature level 5.
+//! One node's answers to the questions about troubled devices. Most are from feature level 5.
 
 use std::{collections::BTreeSet, ops::Bound};
 
@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     evidence::{self, Evidence},
-    troubles,
+    silent, troubles,
 };
 use crate::{
-    incidents::SuspectSearch,
+    incidents::{LISTED_MS, SuspectSearch},
     mqtt_api::{AccessFailures, DeviceState, Grant},
     operator::sessions::{Scope, SessionAdmin},
     session::pace::pace,
@@ -21,6 +21,13 @@ pub(crate) enum TroubleRequest {
     /// Asks for a page of the client ids that may be in one of the states.
     Suspects {
         states: Vec<DeviceState>,
+        prefix: String,
+        range: Range,
+    },
+    /// Asks for a page of the connected clients that may have been silent since a wall time. Needs
+    /// feature level 8.
+    SilentSuspects {
+        since_ms: i64,
         prefix: String,
         range: Range,
     },
@@ -44,7 +51,7 @@ pub(crate) enum TroubleAnswer {
     AccessFailures(AccessFailures),
 }
 
-/// The client id of a device that has had an incident.
+/// The client id of a device that may be in trouble.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Suspect(pub(super) String);
 
@@ -56,6 +63,20 @@ pub(crate) struct NodeTotals {
     pub(super) takeovers: usize,
     /// The states whose suspects the node has partly evicted.
     pub(super) incomplete: Vec<DeviceState>,
+    /// The time for which the node has noted incidents. Zero from a node of release 0.7.0.
+    #[serde(default)]
+    pub(super) noted_ms: i64,
+    /// The time for which the node's partitions of `mqtt.presence` are known to have recorded losses.
+    #[serde(default)]
+    pub(super) presence_ms: i64,
+}
+
+impl NodeTotals {
+    /// Returns the time for which all losses are known, unless that is as long as a loss is listed.
+    pub(super) fn covered_seconds(&self) -> Option<u64> {
+        let covered_ms = self.noted_ms.max(self.presence_ms);
+        (covered_ms < LISTED_MS).then_some(covered_ms.unsigned_abs() / 1000)
+    }
 }
 
 impl Item for Suspect {
@@ -71,6 +92,11 @@ pub(crate) async fn answer(admin: &SessionAdmin, request: TroubleRequest) -> Tro
             prefix,
             range,
         } => TroubleAnswer::Suspects(suspects(admin, &states, &prefix, &range)),
+        TroubleRequest::SilentSuspects {
+            since_ms,
+            prefix,
+            range,
+        } => TroubleAnswer::Suspects(silent::suspects(admin, since_ms, &prefix, &range).await),
         TroubleRequest::Evidence {
             client_ids,
             is_diagnosis,
@@ -151,10 +177,13 @@ fn totals(admin: &SessionAdmin) -> NodeTotals {
     let failed_logins = incidents.failed_logins.lock().count(now_ms);
     let takeovers = incidents.takeovers.lock().count(now_ms);
     let states = troubles(&admin.core).iter().copied();
+    let noted = admin.core.env.uptime().saturating_sub(incidents.began_at);
     NodeTotals {
         online: admin.sessions.online.len(),
         failed_logins,
         takeovers,
+        noted_ms: i64::try_from(noted.as_millis()).unwrap_or(i64::MAX),
+        presence_ms: incidents.presence_age_ms(now_ms),
         incomplete: states
             .filter(|state| incidents.has_evicted(*state, now_ms))
             .collect(),

@@ -92,6 +92,7 @@ impl MqttAdmin {
             Ok(TroubleSummary {
                 counts,
                 waves,
+                covered_seconds: totals.covered_seconds(),
                 unreachable,
             })
         })

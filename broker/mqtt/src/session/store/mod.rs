@@ -106,7 +106,7 @@ impl Sessions {
             limit: SessionLimit::new(&core.config),
             timers: Timers::new(core.env.clone()),
             devices: Devices::default(),
-            incidents: Incidents::default(),
+            incidents: Incidents::new(core.env.uptime()),
             replays: ReplayGate::new(metrics.replays.clone(), core.config.mqtt.replays_max),
             budget: Arc::new(DeliveryBudget::new(
                 core.env.memory(),
