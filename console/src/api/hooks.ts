@@ -14,19 +14,22 @@ const REQUESTS_PER_PAGE_MAX = 20;
 
 /** Counts the user's changes; each makes the page read again. */
 export const revision = new Store(0);
+export const reload = () => revision.set(revision.value + 1);
 
 export interface Loaded<T> {
   data?: T;
   error?: Error;
   /** `data` is still that of other parameters. */
   isLoading: boolean;
+  /** When `data` was read, by the browser's clock. */
+  loadedAtMs?: number;
 }
 
 export const asError = (thrown: unknown) => (thrown instanceof Error ? thrown : new Error(String(thrown)));
 
 /** Runs `load` when `key` changes, then every `everyMs` unless that is 0. A failed refresh keeps the data. */
 export function useLoad<T>(key: string, load: (signal: AbortSignal) => Promise<T>, everyMs: number): Loaded<T> {
-  const [state, setState] = useState<{ key?: string; data?: T; error?: Error }>({});
+  const [state, setState] = useState<{ key?: string } & Omit<Loaded<T>, "isLoading">>({});
   const latest = useRef(load);
   latest.current = load;
   const changes = useStore(revision);
@@ -36,11 +39,11 @@ export function useLoad<T>(key: string, load: (signal: AbortSignal) => Promise<T
     const run = async () => {
       while (!signal.aborted) {
         const result = await latest.current(signal).then(
-          (data) => ({ data }),
+          (data) => ({ data, loadedAtMs: Date.now(), error: undefined }),
           (thrown: unknown) => ({ error: asError(thrown) }),
         );
         if (controller.signal.aborted) return;
-        setState((old) => ({ key, data: old.key === key ? old.data : undefined, ...result }));
+        setState((old) => ({ ...(old.key === key ? old : { key }), ...result }));
         if (everyMs === 0) return;
         await pause(everyMs, signal);
       }
@@ -48,7 +51,7 @@ export function useLoad<T>(key: string, load: (signal: AbortSignal) => Promise<T
     void run();
     return () => controller.abort();
   }, [key, everyMs, changes]);
-  return { data: state.data, error: state.error, isLoading: state.key !== key };
+  return { data: state.data, error: state.error, loadedAtMs: state.loadedAtMs, isLoading: state.key !== key };
 }
 
 export function useRead<P extends ReadPath>(path: P, parameters: Parameters<P>, everyMs = REFRESH_MS): Loaded<Read<P>> {

@@ -1,6 +1,6 @@
 import { useRef, useState } from "preact/hooks";
 
-import { count, dateTime, plural } from "../../lib/format";
+import { count, plural } from "../../lib/format";
 import { useLeaving } from "../../lib/leaving";
 import { OutputFile } from "../../lib/output";
 import { Dialog } from "../../ui/dialog";
@@ -9,15 +9,19 @@ import { Failure, Notice } from "../../ui/notices";
 import { AbsentFields } from "./absent";
 import { type Exported, Exporter, type ExportProgress } from "./exporter";
 import type { Selector, Start } from "./records";
+import { timeOf, timeText } from "./search";
 
 interface ExportProps {
   selector: Selector;
   start?: Start;
 }
 
-function rangeOf(fields: Fields) {
-  const timeOf = (name: string) => (fields.text(name) ? new Date(fields.text(name)).getTime() : undefined);
-  const range = { offset: fields.number("offset"), time_ms: timeOf("from"), to_time_ms: timeOf("to") };
+function rangeOf(fields: Fields, start?: Start) {
+  const range = {
+    offset: fields.number("offset"),
+    time_ms: timeOf(fields.text("from"), start?.time_ms),
+    to_time_ms: timeOf(fields.text("to"), start?.to_time_ms),
+  };
   if ((range.to_time_ms ?? Infinity) <= (range.time_ms ?? 0)) throw new Error("To must be later than From.");
   return range;
 }
@@ -63,7 +67,7 @@ function ExportForm({ selector, start }: ExportProps) {
     setExported(undefined);
     const exporter = new Exporter(
       { ...selector, fields: fields.optional("fields") },
-      rangeOf(fields),
+      rangeOf(fields, start),
       setProgress,
       signal,
     );
@@ -79,16 +83,21 @@ function ExportForm({ selector, start }: ExportProps) {
       setProgress(undefined);
     }
   };
-  const from = start?.time_ms === undefined ? undefined : dateTime(start.time_ms).replace(" ", "T");
   return (
     <form class="form" onSubmit={onFields((fields) => action.run(() => save(fields)))}>
       <p>This saves the records of the present filter and search, oldest first. Times are local and optional.</p>
       {start?.offset === undefined ? (
-        <Input label="From" name="from" kind="time" initial={from} />
+        <Input label="From" name="from" kind="time" initial={timeText(start?.time_ms)} />
       ) : (
         <Input label="From offset" name="offset" kind="number" initial={String(start.offset)} />
       )}
-      <Input label="To" name="to" kind="time" hint="The export ends before this time." />
+      <Input
+        label="To"
+        name="to"
+        kind="time"
+        initial={timeText(start?.to_time_ms)}
+        hint="The export ends before this time."
+      />
       <Input label="Fields" name="fields" initial={selector.fields} placeholder="All fields" />
       {progress && <Running of={progress} />}
       {waiting && (

@@ -4,11 +4,13 @@ import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import type { LogRecord } from "../../api/types";
 import { mosquitto } from "../../lib/commands";
 import { link, type Place } from "../../lib/router";
+import { Age } from "../../ui/age";
 import { Icon } from "../../ui/icon";
 import { Card, Heading, Split, Tabs } from "../../ui/layout";
 import { Empty, Failure, Loading, NoMatch, Notice } from "../../ui/notices";
 import { Pages } from "../../ui/table";
 import { AbsentFields } from "./absent";
+import { useChosen } from "./chosen";
 import { RecordDetail } from "./detail";
 import { Export } from "./export";
 import { useFound } from "./found";
@@ -26,31 +28,37 @@ import {
   useTail,
 } from "./records";
 import { Problems, Progress } from "./scan";
-import { ageMsOf, selectorOf, SourceForm, startOf, viewOf, VIEWS, zoomOf } from "./source";
+import { searchOf, selectorOf, startOf, viewOf, VIEWS, zoomOf } from "./search";
+import { SourceForm } from "./source";
 import { Tree } from "./tree";
 
 const FOUND_MAX = 500;
 
 interface ViewerProps {
+  selector: Selector;
   /** Shown until the user picks one. */
   first?: LogRecord;
   children: (picking: { selected?: LogRecord; onSelect: (record: LogRecord) => void }) => ComponentChildren;
 }
 
-/** A picked record stays, also when it has left the list. */
-function Viewer({ first, children }: ViewerProps) {
-  const [picked, setPicked] = useState<LogRecord>();
-  const selected = picked ?? first;
+function Viewer({ selector, first, children }: ViewerProps) {
+  const { isChosen, record, error, choose } = useChosen(selector);
+  const selected = isChosen ? record : first;
   // Using the detail picks its record, or the next arrival would replace it.
-  const keep = () => setPicked(selected);
-  const detail = selected && (
+  const keep = () => {
+    if (!isChosen) choose(selected);
+  };
+  const pending = error ? <Failure error={error} /> : isChosen && <Loading />;
+  const detail = selected ? (
     <div onFocusIn={keep} onPointerDown={keep}>
-      <RecordDetail record={selected} isPicked={!!picked} />
+      <RecordDetail record={selected} isPicked={isChosen} />
     </div>
+  ) : (
+    pending
   );
   return (
-    <Split title="Record" detail={detail} isOpen={!!picked} onClose={() => setPicked(undefined)}>
-      {children({ selected, onSelect: setPicked })}
+    <Split title="Record" detail={detail} isOpen={isChosen} onClose={() => choose(undefined)}>
+      {children({ selected, onSelect: choose })}
     </Split>
   );
 }
@@ -96,7 +104,7 @@ function Live({ selector }: { selector: Selector }) {
     </>
   );
   return (
-    <Viewer first={items?.[0]}>
+    <Viewer selector={selector} first={items?.[0]}>
       {(picking) => (
         <Card tools={tools}>
           <Failure error={error} />
@@ -132,13 +140,14 @@ function Live({ selector }: { selector: Selector }) {
 function Browse({ selector, start }: { selector: Selector; start: Start }) {
   const { pages, unavailable } = useBrowsing(selector, start);
   return (
-    <Viewer first={pages.data?.items[0]}>
+    <Viewer selector={selector} first={pages.data?.items[0]}>
       {(picking) => (
         <Card>
           <Unavailable partitions={unavailable} />
           <Pages of={pages} empty={<Nothing title="No messages here" selector={selector} />}>
             {(items) => <RecordList items={items} columns={columnsOf(selector)} {...picking} />}
           </Pages>
+          <Age of={pages} />
         </Card>
       )}
     </Viewer>
@@ -148,7 +157,7 @@ function Browse({ selector, start }: { selector: Selector; start: Start }) {
 function Found({ selector, start }: { selector: Selector; start: Start }) {
   const { items, scan } = useFound(selector, start, FOUND_MAX, PREVIEW_BYTES);
   return (
-    <Viewer first={items[0]}>
+    <Viewer selector={selector} first={items[0]}>
       {(picking) => (
         <Card tools={<Progress of={scan} />}>
           <Problems of={scan} />
@@ -163,11 +172,14 @@ function Found({ selector, start }: { selector: Selector; start: Start }) {
   );
 }
 
-function Shown({ query }: Pick<Place, "query">) {
-  const [selector, start, view] = [selectorOf(query), startOf(query), viewOf(query)];
+function Shown({ query, start }: { query: Place["query"]; start?: Start }) {
+  const [selector, view] = [selectorOf(query), viewOf(query)];
+  if ((start?.to_time_ms ?? Infinity) <= (start?.time_ms ?? 0))
+    return <Notice tone="bad">Until must be later than Time.</Notice>;
+
   if (view === "plot")
-    return <Plot selector={selector} field={query.field ?? "."} ageMs={ageMsOf(query)} zoom={zoomOf(query)} />;
-  if (view === "tree") return <Tree selector={selector} ageMs={ageMsOf(query)} />;
+    return <Plot selector={selector} field={query.field ?? "."} start={start} zoom={zoomOf(query)} />;
+  if (view === "tree") return <Tree selector={selector} start={start} />;
   if (!start) return <Live selector={selector} />;
   return isSearch(selector) ? (
     <Found selector={selector} start={start} />
@@ -177,11 +189,16 @@ function Shown({ query }: Pick<Place, "query">) {
 }
 
 export function Messages({ query }: Place) {
-  const [selector, start] = [selectorOf(query), startOf(query)];
-  const source = JSON.stringify([selector, start, viewOf(query), query.field, query.range, zoomOf(query)]);
+  const selector = selectorOf(query);
+  const { field, from, at, to, range, since, until } = query;
+  const source = JSON.stringify([selector, viewOf(query), field, from, at, to, range, since, until]);
   // Show reads again, even if nothing was changed.
   const [shows, setShows] = useState(0);
   const view = `${source}${shows}`;
+  // A range counts back from the moment at which it is shown, so that the list and its export agree.
+  const shown = useRef({ view, start: startOf(query) });
+  if (shown.current.view !== view) shown.current = { view, start: startOf(query) };
+  const { start } = shown.current;
   // The form starts over when a link or Back changes the place, but keeps its focus when it did so itself.
   const form = useRef({ source, shows, key: source });
   const key = form.current.source === source || form.current.shows !== shows ? form.current.key : `form${view}`;
@@ -191,12 +208,16 @@ export function Messages({ query }: Place) {
   return (
     <>
       <Heading title="Messages" about="One log, two views: each record as MQTT subscribers and Kafka consumers get it.">
-        {viewOf(query) === "records" && <Export selector={selector} start={start} />}
+        <Export selector={selector} start={start} />
         <Publish selector={selector} />
       </Heading>
-      <Tabs current={viewOf(query)} names={VIEWS} href={(name) => link("/messages", { ...query, view: name })} />
-      <SourceForm key={key} query={query} onShow={() => setShows(shows + 1)} />
-      <Shown key={view} query={query} />
+      <Tabs
+        current={viewOf(query)}
+        names={VIEWS}
+        href={(name) => link("/messages", { ...searchOf(query), view: name })}
+      />
+      <SourceForm key={key} query={query} start={start} onShow={() => setShows(shows + 1)} />
+      <Shown key={view} query={query} start={start} />
     </>
   );
 }

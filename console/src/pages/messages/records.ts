@@ -25,23 +25,25 @@ export type Selector = Pick<
   "topic" | "partition" | "filter" | "client_id" | "text" | "where" | "fields" | "decode"
 >;
 type Grouping = Pick<NonNullable<Parameters<"/records/summary">>, "field" | "step_ms" | "merged">;
-export type Start = Pick<Query, "direction" | "offset" | "time_ms">;
+export type Start = Pick<Query, "direction" | "offset" | "time_ms" | "to_time_ms">;
 
 export const idOf = (record: LogRecord) => `${record.topic}-${record.partition}@${record.offset}`;
 const searchesContent = ({ text, where }: Selector) => text !== undefined || where !== undefined;
 export const isSearch = (selector: Selector) => searchesContent(selector) || selector.client_id !== undefined;
 export const columnsOf = ({ fields }: { fields?: string }) => fields?.split(",").map((path) => path.trim()) ?? [];
 
-/** One page of summaries: from the cursor, or else from a time, or else from the start. */
+/** One page of summaries, oldest first. `end` is the `tail` of the first page. */
 export function summaries(
   selector: Selector,
   grouping: Grouping,
-  { cursor, ageMs, sinceMs }: { cursor?: string; ageMs?: number; sinceMs?: number },
+  { start = {}, cursor, end }: { start?: Start; cursor?: string; end?: string },
   signal: AbortSignal,
 ) {
-  const timeMs = sinceMs ?? (ageMs === undefined ? undefined : Date.now() - ageMs);
-  const from = cursor === undefined ? { time_ms: timeMs } : { cursor };
-  return read("/records/summary", { ...selector, ...grouping, ...from }, signal);
+  const { offset, time_ms, to_time_ms } = start;
+  const until = to_time_ms === undefined ? undefined : end;
+  const from = cursor === undefined ? { offset, time_ms, to_time_ms } : { cursor, until };
+  const search = { ...selector, fields: undefined };
+  return read("/records/summary", { ...search, ...grouping, ...from }, signal);
 }
 
 function reader(
@@ -50,7 +52,7 @@ function reader(
   onPage: (page: RecordPage, isFirst: boolean) => void,
 ): PageReader<LogRecord> {
   return async ({ cursor, limit }, signal) => {
-    const from = cursor === undefined ? start : { cursor };
+    const from = cursor === undefined ? start : { cursor, to_time_ms: start.to_time_ms };
     const page = await read("/records", { ...selector, ...from, limit, bytes_max: PREVIEW_BYTES }, signal);
     onPage(page, cursor === undefined);
     return { items: page.items, next: page.more ? page.next : null, unreachable: [] };

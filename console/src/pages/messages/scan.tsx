@@ -2,9 +2,10 @@
 
 import { useEffect, useRef, useState } from "preact/hooks";
 
+import { ApiError } from "../../api/client";
 import { asError } from "../../api/hooks";
 import type { RecordPage } from "../../api/types";
-import { count, plural } from "../../lib/format";
+import { count, dateTime, plural } from "../../lib/format";
 import { pause } from "../../lib/wait";
 import { Failure } from "../../ui/notices";
 import { AbsentFields, stillAbsent } from "./absent";
@@ -13,6 +14,7 @@ import { Unavailable } from "./list";
 /** After so many records, the user decides whether to go on. */
 const SCANNED_MAX = 10_000_000;
 const LIVE_MS = 1_000;
+const RETRY_MS = 2_000;
 
 type Scanned = Omit<RecordPage, "items">;
 
@@ -28,6 +30,7 @@ export interface Job<Page extends Scanned> {
 const PHASES = {
   reading: ["good", "Reading"],
   live: ["good", "Live"],
+  retrying: ["bad", "Retrying"],
   done: ["plain", "Done"],
   full: ["warn", "Limit reached"],
   bounded: ["warn", `Paused after ${count(SCANNED_MAX)} records`],
@@ -40,12 +43,17 @@ export interface Scan {
   /** Counts the pages that had items, for what is derived from them. */
   version: number;
   last?: Pick<RecordPage, "remaining" | "unavailable">;
+  /** When the last page was read, by the browser's clock. */
+  readAtMs?: number;
   absentFields?: string[];
   error?: Error;
   toggle: () => void;
 }
 
-const isRunning = (phase: Scan["phase"]) => phase === "reading" || phase === "live";
+const isRunning = (phase: Scan["phase"]) => ["reading", "live", "retrying"].includes(phase);
+
+/** Whether the node is down or starting, so that the same request may succeed later. */
+const isTransient = (error: Error) => error instanceof ApiError && (error.status === 0 || error.status >= 500);
 
 /** Runs the job of the component's first rendering. */
 export function useScan<Page extends Scanned & { items: unknown[] }>(job: Job<Page>): Scan {
@@ -56,9 +64,21 @@ export function useScan<Page extends Scanned & { items: unknown[] }>(job: Job<Pa
     if (!isOn) return;
     const controller = new AbortController();
     const at = fixed.current;
+    const readPage = async (): Promise<Page> => {
+      for (;;) {
+        try {
+          return await at.job.read(at.cursor, at.end, controller.signal);
+        } catch (thrown) {
+          const error = asError(thrown);
+          if (controller.signal.aborted || !isTransient(error)) throw error;
+          setState((old) => (isRunning(old.phase) ? { ...old, phase: "retrying", error } : old));
+          await pause(RETRY_MS, controller.signal);
+        }
+      }
+    };
     const run = async () => {
       for (let behind = 0; ;) {
-        const page = await at.job.read(at.cursor, at.end, controller.signal);
+        const page = await readPage();
         if (controller.signal.aborted) return;
         at.cursor = page.next;
         at.end ??= page.tail;
@@ -70,6 +90,7 @@ export function useScan<Page extends Scanned & { items: unknown[] }>(job: Job<Pa
           phase: old.phase === "stopped" && isRunning(phase) ? old.phase : phase,
           scanned: old.scanned + page.scanned,
           version: old.version + Math.sign(page.items.length),
+          readAtMs: Date.now(),
           absentFields: stillAbsent(old.absentFields, page),
           last: { remaining: page.remaining, unavailable: page.unavailable },
         }));
@@ -86,9 +107,10 @@ export function useScan<Page extends Scanned & { items: unknown[] }>(job: Job<Pa
   return { ...state, toggle };
 }
 
-export function Progress({ of: { phase, scanned, last, toggle } }: { of: Scan }) {
+export function Progress({ of: { phase, scanned, last, readAtMs, toggle } }: { of: Scan }) {
   const [tone, word] = PHASES[phase];
   const remaining = last?.remaining ?? 0;
+  const isStanding = phase !== "reading" && phase !== "live";
   return (
     <>
       <p class="tail scan">
@@ -98,6 +120,7 @@ export function Progress({ of: { phase, scanned, last, toggle } }: { of: Scan })
         {remaining > 0 && <progress aria-label="Progress" value={scanned} max={scanned + remaining} />}
         <span class="faint">
           {plural(scanned, "record")} scanned{remaining > 0 && `, about ${count(remaining)} left`}
+          {isStanding && readAtMs !== undefined && `, as of ${dateTime(readAtMs)}`}
         </span>
       </p>
       {phase !== "done" && phase !== "full" && (

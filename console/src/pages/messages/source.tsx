@@ -1,72 +1,37 @@
-// Which records the page shows: the form, and what its place means.
+// The form that chooses which records the page shows.
 
 import { useState } from "preact/hooks";
 
 import { useRead } from "../../api/hooks";
-import { dateTime } from "../../lib/format";
 import { go, type Place } from "../../lib/router";
 import { type Fields, Input, onFields, Select } from "../../ui/form";
-import type { Zoom } from "../../ui/zoom";
-import { isSearch, type Selector, type Start } from "./records";
+import { isSearch, type Start } from "./records";
+import { ENCODINGS, RANGES, selectorOf, timeOf, timeText, viewOf, zoomOf } from "./search";
 
 const SUGGESTIONS_MAX = 20;
 const DEFAULT_AGE_MS = 15 * 60_000;
-const STARTS: [string, string][] = [
+/** The starts that cover all records, and differ only in how they are listed. */
+const ORDERS: [string, string][] = [
   ["live", "Live"],
   ["newest", "Newest first"],
   ["oldest", "Oldest first"],
-  ["time", "From a time"],
 ];
-const RANGES: [value: string, label: string, minutes?: number][] = [
-  ["all", "Everything"],
-  ["15m", "15 minutes", 15],
-  ["1h", "1 hour", 60],
-  ["24h", "24 hours", 24 * 60],
-  ["7d", "7 days", 7 * 24 * 60],
-];
-const ENCODINGS: [NonNullable<Selector["decode"]>, string][] = [
-  ["all", "Detect"],
-  ["json", "JSON"],
-  ["cbor", "CBOR"],
-  ["msgpack", "MessagePack"],
-];
-export const VIEWS = ["records", "plot", "tree"];
 
-export const viewOf = ({ view }: Place["query"]) => VIEWS.find((it) => it === view) ?? "records";
+const isRange = (choice?: string) => RANGES.some(([it]) => it === choice);
 
-export function selectorOf(query: Place["query"]): Selector {
-  const { topic, partition, filter, text, where } = query;
-  const source =
-    topic === undefined ? { filter: filter ?? "#" } : { topic, partition: partition ? Number(partition) : undefined };
-  const decode = ENCODINGS.find(([it]) => it === query.decode)?.[0] ?? "all";
-  const listed = viewOf(query) === "records" ? { fields: query.fields, client_id: query.client_id } : {};
-  return { ...source, text, where, decode, ...listed };
+/** The option of Start that stands for the place. */
+function choiceOf(query: Place["query"]): string | undefined {
+  if (zoomOf(query)) return "time";
+  return isRange(query.range) ? query.range : query.from;
 }
 
-/** How far a plot or a tree reaches back; nothing for all that is stored. */
-export function ageMsOf({ range }: Place["query"]): number | undefined {
-  const minutes = RANGES.find(([it]) => it === range)?.[2];
-  return minutes === undefined ? undefined : minutes * 60_000;
-}
-
-/** The part of a plot that the user has zoomed into, in milliseconds. */
-export function zoomOf(query: Place["query"]): Zoom | undefined {
-  const since = Number(query.since);
-  const until = Number(query.until);
-  return Number.isSafeInteger(since) && Number.isSafeInteger(until) && since >= 0 && since < until
-    ? { since, until }
-    : undefined;
-}
-
-/** Nothing for the live tail. */
-export function startOf({ from, at }: Place["query"]): Start | undefined {
-  const starts = new Map<string | undefined, Start>([
-    ["newest", { direction: "backward" }],
-    ["oldest", { direction: "forward" }],
-    ["time", { time_ms: Number(at) }],
-    ["offset", { offset: Number(at) }],
-  ]);
-  return starts.get(from);
+function startOptions(query: Place["query"], hasOffsets: boolean): [string, string][] {
+  // A plot and a tree have no order, but keep that of the list.
+  const order = ORDERS.find(([it]) => it === query.from)?.[0] ?? "live";
+  const whole: [string, string][] = viewOf(query) === "records" ? ORDERS : [[order, "Everything"]];
+  const ranges = RANGES.map(([it, label]): [string, string] => [it, label]);
+  const offset: [string, string][] = hasOffsets ? [["offset", "From an offset"]] : [];
+  return [...whole, ...ranges, ["time", "From a time"], ...offset];
 }
 
 function TopicInput({ initial }: { initial?: string }) {
@@ -93,15 +58,13 @@ function Inside({ query, onSearch }: { query: Place["query"]; onSearch: () => vo
         placeholder="celsius>30 and humidity<50"
         onInput={onSearch}
       />
-      {view === "records" && (
-        <Input
-          label="Published by"
-          name="client_id"
-          initial={query.client_id}
-          placeholder="Any client id"
-          onInput={onSearch}
-        />
-      )}
+      <Input
+        label="Published by"
+        name="client_id"
+        initial={query.client_id}
+        placeholder="Any client id"
+        onInput={onSearch}
+      />
       {view === "records" && (
         <Input label="Columns" name="fields" initial={query.fields} placeholder="celsius,cells.0.volts" />
       )}
@@ -114,41 +77,51 @@ function Inside({ query, onSearch }: { query: Place["query"]; onSearch: () => vo
   );
 }
 
-function show(fields: Fields, view: string) {
-  const [from, time] = [fields.optional("from"), fields.optional("time")];
+/** Goes to the search in `fields`. What only another view has a field for stays as it is in `query`. */
+function show(fields: Fields, query: Place["query"], start?: Start) {
+  const view = viewOf(query);
+  const choice = fields.optional("from");
+  const columns = view === "records" ? fields.optional("fields") : query.fields;
   go("/messages", {
     view: view === "records" ? undefined : view,
     filter: fields.optional("filter"),
     topic: fields.optional("topic")?.trim(),
     partition: fields.number("partition"),
-    from: from === "live" ? undefined : from,
-    at: time ? new Date(time).getTime() : fields.number("offset"),
-    range: fields.optional("range"),
-    field: fields.optional("field"),
+    from: choice === "live" || isRange(choice) ? undefined : choice,
+    at: timeOf(fields.text("time"), start?.time_ms) ?? fields.number("offset"),
+    to: timeOf(fields.text("to"), start?.to_time_ms),
+    range: isRange(choice) ? choice : undefined,
+    field: view === "plot" ? fields.optional("field") : query.field,
     text: fields.optional("text"),
     where: fields.optional("where"),
     client_id: fields.optional("client_id"),
-    fields: fields.optional("fields"),
+    fields: columns,
+    order: columns === query.fields ? query.order : undefined,
     decode: fields.text("decode") === "all" ? undefined : fields.text("decode"),
   });
 }
 
-export function SourceForm({ query, onShow }: { query: Place["query"]; onShow: () => void }) {
+interface SourceProps {
+  query: Place["query"];
+  start?: Start;
+  onShow: () => void;
+}
+
+export function SourceForm({ query, start, onShow }: SourceProps) {
   const [by, setBy] = useState(query.topic === undefined ? "mqtt" : "kafka");
-  const [from, setFrom] = useState(query.from);
-  const [time] = useState(() => dateTime(query.from === "time" ? Number(query.at) : Date.now() - DEFAULT_AGE_MS));
-  const starts: [string, string][] = by === "kafka" ? [...STARTS, ["offset", "From an offset"]] : STARTS;
+  const [from, setFrom] = useState(choiceOf(query));
+  const [defaultMs] = useState(() => Date.now() - DEFAULT_AGE_MS);
+  const hasOffsets = by === "kafka" || query.from === "offset";
   const submit = (fields: Fields) => {
-    show(fields, viewOf(query));
+    show(fields, query, start);
     onShow();
   };
   // A search is usually for something in the past, so the first letter of one leaves Live.
   const [hasSearched, setSearched] = useState(isSearch(selectorOf(query)));
   const search = () => {
-    if (!hasSearched && (from ?? "live") === "live") setFrom("newest");
+    if (!hasSearched && viewOf(query) === "records" && (from ?? "live") === "live") setFrom("newest");
     setSearched(true);
   };
-  const isList = viewOf(query) === "records";
   return (
     <form class="card inline source" aria-label="Which messages" onSubmit={onFields(submit)}>
       <Select
@@ -168,22 +141,21 @@ export function SourceForm({ query, onShow }: { query: Place["query"]; onShow: (
       {by === "kafka" && (
         <Input label="Partition" name="partition" kind="number" initial={query.partition} placeholder="All" />
       )}
-      {isList ? (
-        <Select
-          key={String(hasSearched)}
-          label="Start"
-          name="from"
-          initial={from}
-          options={starts}
-          onChange={setFrom}
-        />
-      ) : (
-        <Select label="Range" name="range" initial={query.range} options={RANGES.map(([it, label]) => [it, label])} />
+      <Select
+        key={String(hasSearched)}
+        label="Start"
+        name="from"
+        initial={from}
+        options={startOptions(query, hasOffsets)}
+        onChange={setFrom}
+      />
+      {from === "time" && (
+        <>
+          <Input label="Time" name="time" kind="time" initial={timeText(start?.time_ms ?? defaultMs)} required />
+          <Input label="Until" name="to" kind="time" initial={timeText(start?.to_time_ms)} />
+        </>
       )}
-      {isList && from === "time" && (
-        <Input label="Time" name="time" kind="time" initial={time.replace(" ", "T")} required />
-      )}
-      {isList && from === "offset" && by === "kafka" && (
+      {from === "offset" && hasOffsets && (
         <Input label="Offset" name="offset" kind="number" initial={query.from === "offset" ? query.at : "0"} required />
       )}
       <Inside query={query} onSearch={search} />

@@ -5,6 +5,7 @@ import { mosquitto } from "../../lib/commands";
 import { atLeast, count } from "../../lib/format";
 import { link, type Place } from "../../lib/router";
 import { plainFilter } from "../../lib/topics";
+import { Age } from "../../ui/age";
 import { Search } from "../../ui/form";
 import { BehindBy, Trend } from "../../ui/lag";
 import { Card, Heading } from "../../ui/layout";
@@ -57,7 +58,7 @@ export function SharedOfDevice({ of: items }: { of: Shared[] }) {
 
 /** Most fleets have no shared subscription, and get no card. */
 function AllShared() {
-  const all = useListing("/mqtt/subscriptions/shared", {});
+  const all = useListing("/mqtt/subscriptions/shared", {}, "shared");
   if (!all.error && !all.previous && !all.data?.items.length) return null;
   return (
     <Card title="Shared subscriptions">
@@ -110,6 +111,7 @@ export function Subscriptions({ query: { client, topic } }: Place) {
           columns={COLUMNS}
           minor={["Node"]}
         />
+        {topic && <Age of={subscriptions} />}
       </Card>
     </>
   );
