@@ -4,11 +4,19 @@ import csv
 import json
 import shlex
 import subprocess
+import time
+from contextlib import ExitStack, closing
 from typing import NamedTuple
 
 import pytest
 
-from harness.broker import QUICK, binary, free_ports
+from harness.bad_line import BadLine
+from harness.broker import QUICK, Broker, binary, free_ports
+from harness.command_line import CommandLine
+from harness.mqtt_link import publish_all, wait_drained
+from harness.prometheus import Prometheus
+from harness.secured import SecuredNode
+from harness.wait import until
 from manual import shell
 from released import ROOT
 
@@ -23,7 +31,7 @@ SOFTWARE = "Telegraf 1.37.2, chDB 4.4.0, Spark 4.3.0 and Quix Streams 3.28.1"
 CHECKS = (
     "The [database recipes](../tasks/databases.md) through a rolling restart of three nodes: every reading, its device"
     " and its time, among stray and empty payloads and records without a key or a value. Telegraf also follows the"
-    " manual from a secured node to PostgreSQL"
+    " manual from a secured node to PostgreSQL, and stores a site's readings with their times through an outage"
 )
 
 PAGE = ROOT / "docs" / "tasks" / "databases.md"
@@ -33,6 +41,7 @@ STRAY_PAYLOADS = ["offline", "21.5", '{"state": "offline"}']
 NAMELESS = '{"celsius": -1}'
 ROWS = "SELECT device, (extract(epoch FROM time) * 1000)::bigint, celsius, kafka_partition, kafka_offset FROM readings"
 READING_EVERY_S = 0.25
+OUTAGE_S = 90
 
 
 class Row(NamedTuple):
@@ -184,3 +193,94 @@ def test_the_manual_leads_from_a_secured_node_to_rows_in_postgresql(database, tm
     printed = shell.run(shell.script(PAGE, page), tmp_path)
     assert "(1 row)" in printed, printed[-3000:]
     assert database.run("SELECT device, celsius FROM readings") == "pump-1,21.5\n"
+
+
+def prepare_centre(centre):
+    """The recipe's route, and the rights of Telegraf, which connects without a login, and of the site."""
+    route = ["--filter", "sensors/{device}/reading", "--topic", "readings", "--key", "{device}", "--partitions", 3]
+    centre.cli("mqtt", "route", "add", *route)
+    centre.allow("User:ANONYMOUS", "read", "--topic", "readings")
+    centre.allow("User:ANONYMOUS", "read", "--group", "sink-telegraf")
+    centre.allow("User:berlin", "write", "--mqtt", "sensors/+/reading")
+    centre.allow("User:prometheus", "describe", "--metrics")
+
+
+def link_site(site, line, password):
+    secrets = site.data_dir / "link-secrets"
+    secrets.mkdir(exist_ok=True)
+    (secrets / "centre.password").write_text(password)
+    login = ["--user", "berlin", "--password-file", "centre.password", "--client-id", "berlin"]
+    options = ["--url", f"mqtt://{line.address}", "--out", "sensors/#", "--on-reject", "set-aside"]
+    CommandLine(site).run("link", "add", "centre", *login, *options)
+    wait_drained(site, "centre")
+
+
+def wait_site(centre, state):
+    """Returns the centre's only site, once it has that state."""
+
+    def sites():
+        return json.loads(centre.cli("link", "sites", "--json").stdout)["sites"]
+
+    until(lambda: [site["state"] for site in sites()] == [state], lambda: f"{state}: {sites()}", LIMIT_S, every_s=1)
+    return sites()[0]
+
+
+@pytest.mark.long
+@pytest.mark.default_timers
+def test_a_sites_readings_keep_their_time_through_an_outage_that_the_centre_sees(database, tmp_path):
+    command = COMMANDS["telegraf"]()
+    create_table(database)
+    centre, site = SecuredNode(tmp_path / "centre"), Broker(tmp_path / "site")
+
+    def rows():
+        return stored_rows("telegraf", database, tmp_path)
+
+    with ExitStack() as stack:
+        for node in (centre, site):
+            stack.callback(node.kill)
+            node.start()
+        prepare_centre(centre)
+        copy_recipes(tmp_path, {"9092": centre.ports["anonymous"], "5432": database.port})
+        sink = stack.enter_context(Sink(command, tmp_path))
+        prometheus = Prometheus(tmp_path / "prometheus", [centre], centre.add_user("prometheus"))
+        stack.enter_context(closing(prometheus)).wait_ready()
+        line = stack.enter_context(BadLine(centre.ports["mqtt"]))
+        link_site(site, line, centre.add_user("berlin"))
+        fleet = stack.enter_context(Fleet([site]))
+
+        with Traffic(fleet):
+            sink.until(lambda: bool(rows()), "the first row")
+            wait_site(centre, "ok")
+            assert "MainstemLinkSites" not in prometheus.alerts()
+            publish_all(site, "sensors/camera/picture", ["the centre denies this topic"])
+            wait_site(centre, "stuck")
+
+            line.black_hole()
+            outage_ends_at = time.monotonic() + OUTAGE_S
+            until(lambda: line.dropped_bytes > 10_000, "the line has lost readings in flight", LIMIT_S)
+
+        # A reading gets its time from the site, so the devices pause while the site is down.
+        fleet.flush()
+        site.kill()
+        site.start()
+        until(fleet.gateways[0].is_connected, "the devices are back", LIMIT_S)
+
+        with Traffic(fleet):
+            silent = wait_site(centre, "silent")
+            assert (silent["client_id"], silent["set_aside"]) == ("berlin", 1)
+            assert [held["topic"] for held in silent["set_aside_topics"]] == ["sensors/camera/picture"]
+
+            firing = 'ALERTS{alertname="MainstemLinkSites", alertstate="firing", state="silent"}'
+            until(lambda: prometheus.query(firing), "the alert fires", outage_ends_at - time.monotonic(), every_s=1)
+
+            time.sleep(max(0, outage_ends_at - time.monotonic()))
+            line.heal()
+            wait_site(centre, "stuck")
+
+        fleet.flush()
+        sink.until(lambda: {row.celsius for row in rows()} == fleet.readings.keys(), "a row for each reading")
+
+    assert all(row.device == fleet.readings[row.celsius].device for row in rows())
+    errors_ms = [abs(row.time_ms - fleet.readings[row.celsius].sent_ms) for row in rows()]
+    print(f"{len(fleet.readings)} readings, {len(errors_ms)} rows, whose times are off by up to {max(errors_ms)} ms")
+    assert max(errors_ms) < 1000
