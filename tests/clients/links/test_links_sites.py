@@ -262,7 +262,9 @@ def test_the_number_of_sites_is_bounded(make_broker):
         return {site["client_id"]: site["lag_records"] for site in answer()["sites"]}
 
     with ThreadPoolExecutor(16) as pool:
-        list(pool.map(lambda number: report(centre, f"site-{number}"), range(10_000)))
+        list(pool.map(lambda number: report(centre, f"site-{number}"), range(9_990)))
+    for number in range(9_990, 10_000):
+        report(centre, f"site-{number}")
     until(lambda: len(lags()) == 10_000, "all sites are listed", LIMIT_S, every_s=1)
 
     report(centre, "one-more")

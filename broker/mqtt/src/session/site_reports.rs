@@ -34,7 +34,7 @@ pub(crate) struct SiteReports {
     /// One queue for each partition of `__mqtt_sessions`, so that a partition that is down delays
     /// only its own sites.
     queues: Vec<ReportQueue>,
-    /// The client ids of the admitted sites whose first report is not applied yet.
+    /// The client ids of the admitted sites whose first report may not be applied yet.
     new_sites: Mutex<BTreeSet<Arc<str>>>,
 }
 
@@ -68,12 +68,15 @@ impl SiteReports {
     /// Whether `client` is a site already, or there is room for another site.
     pub(super) fn admit(&self, client: &Arc<str>) -> bool {
         let owners = &self.writer.sessions.owners;
-        let part = owners.part_of(client);
-        if part.known.lock().table.sites().contains(client) {
+        if owners.is_site(client) {
             return true;
         }
 
         let mut new_sites = self.new_sites.lock();
+        if owners.site_count() + new_sites.len() >= SITES_MAX {
+            // A site that is applied before its round has ended must not count twice.
+            new_sites.retain(|new| !owners.is_site(new));
+        }
         if owners.site_count() + new_sites.len() < SITES_MAX {
             new_sites.insert(client.clone());
         }

@@ -252,6 +252,12 @@ impl Owners {
         self.parts.iter().map(count).sum()
     }
 
+    /// Whether this node has applied a site's report of this client.
+    pub(crate) fn is_site(&self, client: &str) -> bool {
+        let known = self.part_of(client).known.lock();
+        known.table.sites().contains(client)
+    }
+
     /// Returns the number of sessions in the cluster that have a site's report.
     pub(crate) fn site_count(&self) -> usize {
         let count = |part: &SessionsPartition| part.known.lock().table.sites().len();
