@@ -2423,7 +2423,7 @@ components:
         lag_time: {oneOf: [{$ref: '#/components/schemas/LagTime'}, {type: 'null'}]}, last_commit_ms: {type: [integer, 'null']}}
     LagTime:
       description: >-
-        The age of the oldest unfinished record, by its timestamp. Unless it is `complete`, a partition could not be read
+        The age of the oldest unfinished record, by its arrival or its producer's timestamp. Unless it is `complete`, a partition could not be read
         or has an implausible timestamp, and `seconds` is a lower bound. `trend` is the change within two minutes. It is
         null for a single partition, and without two complete measurements. Like `lag`, it omits partitions without a commit.
       type: object

@@ -241,6 +241,7 @@ pub(super) async fn summary(mut call: Call) -> Reply {
         field: query.field.take(),
         step_ms: parsed("step_ms", query.step_ms.take())?,
         is_merged: parsed("merged", query.merged.take())?.unwrap_or(false),
+        is_by_arrival: false,
     };
     let end = query.end()?;
     let (mut read, _) = query.into_read()?;

@@ -55,13 +55,17 @@ impl Operator {
             until: None,
             limit,
             bytes_max: 0,
-            search: Search::default(),
+            search: Search {
+                is_seek: true,
+                ..Search::default()
+            },
         };
         // A Kafka producer sets any timestamp, and the steps reveal the records outside the window.
         let grouping = Grouping {
             field: None,
             step_ms: Some(SECOND_MS),
             is_merged: false,
+            is_by_arrival: true,
         };
 
         let mut counts = BTreeMap::<String, u64>::new();

@@ -90,6 +90,20 @@ impl Operator {
         bounds.place(Origin::Offset(Box::pin(found).await?.0), end)
     }
 
+    /// As [`Self::locate`], for the first stable record that has arrived at `time_ms` or later.
+    pub(super) async fn locate_arrival(
+        &self,
+        id: PartitionId,
+        bounds: Bounds,
+        time_ms: i64,
+    ) -> Option<Offset> {
+        if bounds.start >= bounds.stable {
+            return Some(bounds.stable);
+        }
+        let found = self.core().leader_arrived_since(id, TimestampMs(time_ms));
+        bounds.place(Origin::Offset(found.await?.0), bounds.stable)
+    }
+
     pub(super) fn led_ends(&self, partitions: Vec<PartitionId>) -> Vec<(PartitionId, Bounds)> {
         let core = self.core();
         let image = self.core().image();

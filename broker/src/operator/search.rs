@@ -98,6 +98,9 @@ pub struct Grouping {
     /// True to summarise all records together under the empty name, instead of by MQTT topic or
     /// key.
     pub is_merged: bool,
+    /// True if the steps and a start at a time go by the records' arrival, which a link's records
+    /// have later than their timestamps.
+    pub is_by_arrival: bool,
 }
 
 /// A partial aggregate of the records with one name and time step. The reader must add up summaries

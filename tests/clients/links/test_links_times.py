@@ -207,6 +207,16 @@ def test_expiry_backlog_limits_and_replays_count_from_the_arrival(broker):
         reader.expect_payloads(b"late")
 
 
+def test_a_backlog_counts_for_the_rate_of_its_topic(broker):
+    with Link(broker) as link:
+
+        def is_ranked():
+            link.copy("busy/1")
+            return Api(broker).get("/mqtt/top/topics", filter="busy/#")["items"]
+
+        assert until(is_ranked, "the topic has a rate", every_s=0.2)[0]["topic"] == "busy/1"
+
+
 def test_the_last_retained_message_to_arrive_wins_across_partitions(broker):
     with device(broker) as local:
         assert local.publish("moved/1", b"first", retain=True) == 0

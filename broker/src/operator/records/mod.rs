@@ -502,7 +502,13 @@ impl Operator {
         let position = match position {
             Some(position) => position,
             None => {
-                let located = self.locate(viewer.id, bounds, origin, bounds.stable).await;
+                let grouping = viewer.probe.grouping.as_ref();
+                let located = match origin {
+                    Origin::TimeMs(time_ms) if grouping.is_some_and(|by| by.is_by_arrival) => {
+                        self.locate_arrival(viewer.id, bounds, time_ms).await
+                    }
+                    _ => self.locate(viewer.id, bounds, origin, bounds.stable).await,
+                };
                 located.ok_or(ScanError::OffsetOfTime)?
             }
         };

@@ -44,9 +44,14 @@ impl Tally {
         is_mqtt: bool,
         name: &mut String,
     ) -> Option<usize> {
+        let time = if grouping.is_by_arrival {
+            record.arrival
+        } else {
+            record.timestamp
+        };
         let time_ms = match grouping.step_ms {
-            Some(_) if record.timestamp.0 < 0 => return None,
-            Some(step_ms) => record.timestamp.0 - record.timestamp.0.checked_rem(step_ms)?,
+            Some(_) if time.0 < 0 => return None,
+            Some(step_ms) => time.0 - time.0.checked_rem(step_ms)?,
             None => 0,
         };
         let measured = match &grouping.field {
