@@ -41,6 +41,8 @@ TOPICS: dict[str, Callable[[int], str]] = {
     DEVICES: lambda number: f"site/d{number % DEVICE_COUNT:02}",
     JOBS: lambda number: f"site/j{number // 2:03}",
 }
+# By default, a job's second message would wait for the acknowledgement of its first.
+WINDOW: dict[str, tuple[str, ...]] = {DEVICES: (), JOBS: ("--max-inflight", "20")}
 COLUMNS = [LINK, MOSQUITTO_BRIDGE, OF_BRIDGE]
 
 
@@ -124,7 +126,7 @@ def connected(
         def start(setup: Setup) -> int:
             (node,) = stack.enter_context(running(context, setup, binary_of("BROKER_BINARY"), 0)).nodes
             if setup == MAINSTEM_DEFAULT:
-                link.add(node, "--url", f"mqtt://{line.address}", "--out", "site/#", *options)
+                link.add(node, "--url", f"mqtt://{line.address}", "--out", "site/#", *WINDOW[shape], *options)
             return int(node.mqtt_port)
 
         centre_port = start(MOSQUITTO)
