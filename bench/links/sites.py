@@ -25,7 +25,7 @@ def run(context: Context) -> None:
 
 def measure(context: Context) -> Values:
     with ExitStack() as stack:
-        centre = targets.Mainstem(directory(context), binary_of("BROKER_BINARY"))
+        centre: Any = targets.Mainstem(directory(context), binary_of("BROKER_BINARY"))
         stack.callback(centre.erase)
         to_kafka.started(stack, centre)
 
