@@ -40,6 +40,10 @@ export function instant(ms: number | null): string {
 
 export const dateTime = (ms: number | null) => instant(ms).replace(/\.\d+$/, "");
 
+/** A sentence of the node, with its times in the browser's zone like all others. */
+export const withLocalTimes = (sentence: string) =>
+  sentence.replace(/\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z\b/g, (time) => dateTime(Date.parse(time)));
+
 /** The time of day if that is today, else the date too. */
 export function recent(ms: number): string {
   const text = instant(ms);

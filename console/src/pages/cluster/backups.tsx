@@ -1,7 +1,7 @@
 import { useRead, useSlices } from "../../api/hooks";
 import type { Read } from "../../api/types";
 import { mainstem, quoted } from "../../lib/commands";
-import { ago, count, dateTime, duration, plural, size } from "../../lib/format";
+import { ago, count, dateTime, duration, plural, size, withLocalTimes } from "../../lib/format";
 import { Card, Facts, Heading } from "../../ui/layout";
 import { Badge, Copyable, Empty, Failure, Loading, Notice, type Tone } from "../../ui/notices";
 import { type Column, Listing } from "../../ui/table";
@@ -119,7 +119,7 @@ function Stored({ of: backups, url }: { of: Backups; url: string }) {
       <Notice tone={tone}>
         <strong>{word}</strong>
         <div class="sentence">
-          <Text of={backups.reason} max={600} />
+          <Text of={withLocalTimes(backups.reason)} max={600} />
         </div>
       </Notice>
       <Schedule of={backups} />

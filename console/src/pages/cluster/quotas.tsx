@@ -4,7 +4,7 @@ import { change } from "../../api/client";
 import { useRead, useSlices } from "../../api/hooks";
 import type { Body, Read } from "../../api/types";
 import { mainstem } from "../../lib/commands";
-import { count, size } from "../../lib/format";
+import { size } from "../../lib/format";
 import { Change } from "../../ui/dialog";
 import { type Fields, Input, Select } from "../../ui/form";
 import { Card, Heading } from "../../ui/layout";
@@ -42,12 +42,20 @@ const OF_CLIENTS: [Key, string][] = [
 const OF_ADDRESSES: [Key, string][] = [["connection_creation_rate", "New connections per second"]];
 const MEANINGS = new Map([...OF_CLIENTS, ...OF_ADDRESSES]);
 
+const exact = new Intl.NumberFormat("en", { maximumSignificantDigits: 21 });
+
+/** A limit with every digit. A rate of bytes has a larger unit only if that loses none. */
+function limitOf({ name, value }: Quota): string {
+  if (!name.endsWith("byte_rate")) return exact.format(value);
+  const units = value / 1024 ** Math.floor(Math.log2(value) / 10);
+  return value >= 1 && Number.isInteger(units) ? `${size(value)}/s` : `${exact.format(value)} B/s`;
+}
+
 function SetQuota() {
   const [kind, setKind] = useState("user");
   const parts = PARTS.filter(([part]) => kind.split(" ").includes(part));
   const run = async (fields: Fields) => {
-    const value = Number(fields.text("value"));
-    if (!Number.isFinite(value)) throw new Error("The limit must be a number.");
+    const value = fields.text("value").trim();
     const entity: Entity = {};
     for (const [part] of parts) entity[part] = fields.optional(part) ?? null;
     await change("/quotas/set", { entity, quotas: { [fields.text("quota")]: value } });
@@ -61,7 +69,13 @@ function SetQuota() {
       ))}
       <div class="fields">
         <Select label="Quota" name="quota" options={kind === "ip" ? OF_ADDRESSES : OF_CLIENTS} />
-        <Input label="Limit" name="value" required />
+        <Input
+          label="Limit"
+          name="value"
+          aliases={[...MEANINGS.keys()].join(" ")}
+          hint="Bytes may have a unit, as in 10MB."
+          required
+        />
       </div>
     </Change>
   );
@@ -127,7 +141,7 @@ export function Quotas() {
                 </>
               ),
             ],
-            ["Limit", (it) => (it.name.endsWith("byte_rate") ? `${size(it.value)}/s` : count(it.value)), "number"],
+            ["Limit", limitOf, "number"],
             ["Actions", (it) => <Remove quota={it} />, "action"],
           ]}
         />

@@ -62,7 +62,7 @@ function BusiestDevices() {
 
 function BusiestTopics({ filter }: { filter?: string }) {
   const loaded = useRead("/mqtt/top/topics", { filter, limit: RANKED });
-  const topics = useSlices({ ...loaded, data: loaded.data?.items });
+  const topics = useSlices({ ...loaded, data: loaded.data?.items }, [], "topics");
   const isComplete = loaded.data?.complete ?? true;
   return (
     <Card title="Busiest MQTT topics" tools={<Window ms={loaded.data?.window_ms} />}>

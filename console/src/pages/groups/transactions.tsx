@@ -6,7 +6,7 @@ import { Text } from "../../ui/text";
 
 /** Nothing, unless a transaction is open. */
 export function Transactions() {
-  const open = useListing("/cluster/transactions", {});
+  const open = useListing("/cluster/transactions", {}, "transactions");
   if (!open.data?.items.length && !open.previous) return null;
   return (
     <Card title="Open transactions">

@@ -1,6 +1,7 @@
-import { useMemo, useState } from "preact/hooks";
+import { useMemo } from "preact/hooks";
 
 import { compact, count, recent, size } from "../../lib/format";
+import { adjust, useParameter } from "../../lib/router";
 import { useStore } from "../../lib/store";
 import { Choice } from "../../ui/form";
 import { Failure, Notice } from "../../ui/notices";
@@ -31,7 +32,8 @@ export const TRAFFIC_CHARTS: ChartProps[] = [
 
 /** The traffic of the whole cluster. */
 export function TrafficCharts() {
-  const [span, setSpan] = useState<Span>("day");
+  const span = useParameter("span") === "live" ? "live" : "day";
+  const setSpan = (to: Span) => adjust({ span: to === "live" ? to : undefined });
   const { points, error } = useHistory();
   const live = useStore(samples);
   const history = useMemo(() => {

@@ -11,6 +11,7 @@ import { useBackups } from "../cluster/backups";
 import { Drains } from "../cluster/drain";
 import { Attention, VERDICTS } from "./attention";
 import { TrafficCharts } from "./charts";
+import { FirstStep } from "./first-step";
 import { FleetTiles } from "./fleet";
 import { LaggingGroups } from "./lagging";
 import { NodePage } from "./node";
@@ -146,6 +147,7 @@ function ClusterPage() {
       <Heading title="Overview" about="See how your fleet is doing, and what needs attention." />
       <Failure error={error ?? (hasTraffic ? traffic.error : undefined)} isStale={!!status.data} />
       {!status.data && !error && <Loading />}
+      {hasTraffic && status.data?.user_topics === 0 && <FirstStep />}
       {hasTraffic && <Fleet health={health.data} reporting={reporting} isStale={!!error} />}
       {status.data && !hasTraffic && !error && (
         <div class="concerns">

@@ -5,7 +5,7 @@ import { useState } from "preact/hooks";
 import { useRead, useSlices } from "../../api/hooks";
 import type { Denial, Parameters } from "../../api/types";
 import { count, dateTime } from "../../lib/format";
-import { link } from "../../lib/router";
+import { adjust, link, type Place } from "../../lib/router";
 import { Dialog } from "../../ui/dialog";
 import { type Fields, Input, onFields, Select } from "../../ui/form";
 import { Card, Facts, Heading } from "../../ui/layout";
@@ -25,10 +25,22 @@ const FIXED_RULES = new Map([
   ],
   ["user", "Only a super user may change a super user."],
   ["replica", "Replicas do not use the Kafka protocol, so no client may fetch as one."],
+  ["links", "Only a super user may change links, because a link can send any topic anywhere."],
+  ["the set-up", "Only a super user may export, compare or apply the set-up."],
 ]);
 
+/** Leads to every ACL that applies to a principal, which for a user includes those of its roles. */
+function AclsLink({ principal }: { principal: string }) {
+  const query = /^User:(?!\*$)/.test(principal) ? { user: principal.slice("User:".length) } : { search: principal };
+  return (
+    <a href={link("/acls", query)}>
+      ACLs of <Text of={principal} />
+    </a>
+  );
+}
+
 function Verdict({ question }: { question: Question }) {
-  const { data, error, isLoading } = useRead("/acls/check", question, 0);
+  const { data, error, isLoading } = useRead("/acls/check", question);
   if (isLoading) return <Loading />;
   if (!data) return <Failure error={error} />;
   const { allowed, partly, reason, acl } = data;
@@ -45,9 +57,7 @@ function Verdict({ question }: { question: Question }) {
         </div>
       )}
       <p>
-        <a href={link("/acls", { search: acl?.principal ?? question.principal })}>
-          ACLs of <Text of={acl?.principal ?? question.principal} />
-        </a>
+        <AclsLink principal={question.principal} />
       </p>
     </div>
   );
@@ -56,7 +66,7 @@ function Verdict({ question }: { question: Question }) {
 function Explanation({ denial }: { denial: Denial }) {
   const { principal, operation, host, client_id } = denial;
   const [, resource = "", name] = /^([^: ]*)[: ]?(.*)$/s.exec(denial.resource) ?? [];
-  const fixed = FIXED_RULES.get(resource);
+  const fixed = FIXED_RULES.get(resource) ?? FIXED_RULES.get(denial.resource);
   const question = { principal, operation, resource, name, host, client_id: client_id || undefined } as Question;
   return (
     <div class="form">
@@ -74,57 +84,62 @@ function Explanation({ denial }: { denial: Denial }) {
   );
 }
 
-function Checker() {
-  const [asked, setAsked] = useState<{ question: Question; number: number }>();
-  const [resource, setResource] = useState("topic");
+function Checker({ query }: Pick<Place, "query">) {
+  const { principal, operation, name, host, client_id } = query;
+  const question = principal && ({ principal, operation, resource: query.resource, name, host, client_id } as Question);
+  const [resource, setResource] = useState(query.resource ?? "topic");
+  // Check asks again, even if nothing was changed.
+  const [checks, setChecks] = useState(0);
   const ask = (fields: Fields) => {
     const who = fields.text("principal");
-    const question = {
+    adjust({
       principal: /^(User|Role):/.test(who) ? who : `User:${who}`,
       operation: fields.text("operation"),
       resource,
       name: fields.optional("name"),
       host: fields.optional("host"),
       client_id: fields.optional("client"),
-    } as Question;
-    setAsked({ question, number: (asked?.number ?? 0) + 1 });
+    });
+    setChecks(checks + 1);
   };
   return (
     <Card title="Check an operation">
       <form class="part form" onSubmit={onFields(ask)}>
         <div class="fields">
-          <Input label="Principal" name="principal" placeholder="User:alice" required />
+          <Input label="Principal" name="principal" initial={principal} placeholder="User:alice" required />
           <Select
             label="Operation"
             name="operation"
+            initial={operation}
             options={OPERATIONS.slice(0, resource === "mqtt" ? 3 : undefined)}
           />
-          <Select label="Resource" name="resource" options={RESOURCES} onChange={setResource} />
-          {resource !== "cluster" && <Input label="Name" name="name" required />}
-          <Input label="Host" name="host" placeholder="Optional" />
-          <Input label="Client id" name="client" placeholder="Optional" />
+          <Select label="Resource" name="resource" initial={resource} options={RESOURCES} onChange={setResource} />
+          {resource !== "cluster" && <Input label="Name" name="name" initial={name} required />}
+          <Input label="Host" name="host" initial={host} placeholder="Optional" />
+          <Input label="Client id" name="client" initial={client_id} placeholder="Optional" />
         </div>
         <div>
           <button class="primary">Check</button>
         </div>
       </form>
-      {asked && (
+      {question && (
         <div class="part">
-          <Verdict key={asked.number} question={asked.question} />
+          <Verdict key={checks} question={question} />
         </div>
       )}
     </Card>
   );
 }
 
-export function Denials() {
+export function Denials({ query }: Place) {
   const loaded = useRead("/denials", undefined);
   const denials = useSlices({ ...loaded, data: loaded.data?.items }, loaded.data?.unreachable);
-  const [explained, setExplained] = useState<Denial>();
+  const explainable = loaded.data ? [...loaded.data.items, ...loaded.data.narrowed_subscriptions] : [];
+  const explained = explainable.find((denial) => denialId(denial) === query.why);
   const why: Column<Denial> = [
     "Explanation",
     (it) => (
-      <button type="button" class="small" aria-haspopup="dialog" onClick={() => setExplained(it)}>
+      <button type="button" class="small" aria-haspopup="dialog" onClick={() => adjust({ why: denialId(it) })}>
         Why?
       </button>
     ),
@@ -136,7 +151,7 @@ export function Denials() {
         title="Denials"
         about="Why was this denied? Pick a recent denial, or check any operation against the present ACLs."
       />
-      <Checker />
+      <Checker query={query} />
       <Card title="Recent denials">
         <Listing
           label="Recent denials"
@@ -171,7 +186,7 @@ export function Denials() {
       {loaded.data && <FailedLogins of={loaded.data.failed_logins} />}
       {loaded.data && <NarrowedSubscriptions of={loaded.data.narrowed_subscriptions} why={why} />}
       {explained && (
-        <Dialog title="Why was this denied?" onClose={() => setExplained(undefined)}>
+        <Dialog title="Why was this denied?" onClose={() => adjust({ why: undefined })}>
           <Explanation denial={explained} />
         </Dialog>
       )}

@@ -29,7 +29,7 @@ export function FailedLogins({ of: data }: { of: Denial[] }) {
     <Card title="Failed logins">
       <Listing
         label="Failed logins"
-        of={useSlices({ data, isLoading: false })}
+        of={useSlices({ data, isLoading: false }, [], "logins")}
         id={denialId}
         empty={<Empty title="No failed login is listed">Each node keeps its last 100 until it restarts.</Empty>}
         columns={[
@@ -49,7 +49,7 @@ export function NarrowedSubscriptions({ of: data, why }: { of: Denial[]; why: Co
     <Card title="Narrowed subscriptions">
       <Listing
         label="Narrowed subscriptions"
-        of={useSlices({ data, isLoading: false })}
+        of={useSlices({ data, isLoading: false }, [], "narrowed")}
         id={denialId}
         empty={
           <Empty title="No narrowed subscription is listed">

@@ -89,7 +89,13 @@ export function Topics({ query }: Place) {
           <Input label="Name" name="name" required hint="Letters, digits, dots, underscores and hyphens." />
           <div class="fields">
             <Input label="Partitions" name="partitions" kind="number" placeholder="Default" />
-            <Input label="Replication factor" name="replicas" kind="number" placeholder="Default" />
+            <Input
+              label="Replication factor"
+              name="replicas"
+              aliases="replication_factor"
+              kind="number"
+              placeholder="Default"
+            />
           </div>
           <Lines
             label="Configs"
