@@ -1,6 +1,8 @@
 //! Decides which records of a batch survive compaction, by the rules of Kafka's cleaner. Sans-I/O.
 //!
 //! - The newest record of each key is kept. A record without a key is dropped.
+//! - A resent record may be older than its key's value, and so replaces only other resent records.
+//!   A key thus keeps at most two records.
 //! - A tombstone is kept until the delete horizon of its batch has passed (KIP-534). The horizon is
 //!   set when compaction first meets the tombstone, and by then the key's older records are gone.
 //! - Records of aborted transactions are dropped. A marker gets a horizon once no batch of its
@@ -17,7 +19,10 @@ use mainstem_record::{
     RetainedBatch, TimestampMs, control_type, records,
 };
 
-use super::{aborted::Aborted, offset_map::OffsetMap};
+use super::{
+    aborted::Aborted,
+    offset_map::{OffsetMap, RecordKind},
+};
 use crate::{
     planted::{Bug, planted},
     producer_state::ProducerState,
@@ -233,7 +238,7 @@ impl Filter {
         };
         let is_newest = self
             .map
-            .get(key)
+            .newest(key, RecordKind::of(header, record))
             .is_none_or(|newest| record.offset >= newest && !planted(Bug::NewestDropped));
         let outlived = || {
             let at = header.delete_horizon();

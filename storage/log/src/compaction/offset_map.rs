@@ -2,7 +2,9 @@
 
 use std::hash::{DefaultHasher, Hasher};
 
-use mainstem_record::Offset;
+use mainstem_record::{BatchHeader, Offset, RecordView};
+
+use crate::RESENT_HEADER;
 
 const SLOT_BYTES: usize = size_of::<Slot>();
 
@@ -15,6 +17,15 @@ const SLOTS_MIN: usize = 16;
 /// The two halves of a key's hash, then the key's offset plus one. A zero there marks a free slot.
 type Slot = [u64; 3];
 
+/// The two kinds of records, for each of which a key has an entry of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecordKind {
+    Ordinary,
+    /// An MQTT publish with [`RESENT_HEADER`]. A Kafka producer's record is always ordinary, because
+    /// a stream processor copies the headers of its input to its output, even to a tombstone.
+    Resent,
+}
+
 /// An open-addressing table that identifies each key only by a 128-bit keyed hash.
 ///
 /// The hash secrets are drawn anew for each pass, so a producer cannot choose two keys that
@@ -23,6 +34,18 @@ pub(crate) struct OffsetMap {
     slots: Vec<Slot>,
     used: usize,
     secrets: [u64; 2],
+}
+
+// === impl RecordKind ===
+
+impl RecordKind {
+    pub(crate) fn of(batch: &BatchHeader, record: &RecordView<'_>) -> Self {
+        if batch.attributes.is_mqtt() && record.headers.last(RESENT_HEADER.as_bytes()).is_some() {
+            Self::Resent
+        } else {
+            Self::Ordinary
+        }
+    }
 }
 
 // === impl OffsetMap ===
@@ -42,8 +65,8 @@ impl OffsetMap {
 
     /// Stores a key's offset, which must exceed all earlier offsets. Returns false if the key is
     /// new and the map is full.
-    pub(crate) fn put(&mut self, key: &[u8], offset: Offset) -> bool {
-        let hash = self.hash(key);
+    pub(crate) fn put(&mut self, key: &[u8], kind: RecordKind, offset: Offset) -> bool {
+        let hash = self.hash(key, kind);
         let full = self.used >= self.slots.len() * LOAD_TENTHS / 10;
         let at = self.slot_of(hash);
         let Some(slot) = self.slots.get_mut(at) else {
@@ -60,9 +83,18 @@ impl OffsetMap {
         true
     }
 
-    /// Returns the newest offset of a key.
-    pub(crate) fn get(&self, key: &[u8]) -> Option<Offset> {
-        let slot = self.slots.get(self.slot_of(self.hash(key)))?;
+    /// Returns the newest offset of a record that replaces the key's earlier records of this kind.
+    /// An ordinary record replaces both kinds, and a resent one only its own.
+    pub(crate) fn newest(&self, key: &[u8], kind: RecordKind) -> Option<Offset> {
+        let ordinary = self.get(key, RecordKind::Ordinary);
+        match kind {
+            RecordKind::Ordinary => ordinary,
+            RecordKind::Resent => ordinary.max(self.get(key, kind)),
+        }
+    }
+
+    fn get(&self, key: &[u8], kind: RecordKind) -> Option<Offset> {
+        let slot = self.slots.get(self.slot_of(self.hash(key, kind)))?;
         let [_, _, taken] = slot;
         (*taken != 0).then(|| Offset(taken.wrapping_sub(1).cast_signed()))
     }
@@ -85,10 +117,11 @@ impl OffsetMap {
         at
     }
 
-    fn hash(&self, key: &[u8]) -> [u64; 2] {
+    fn hash(&self, key: &[u8], kind: RecordKind) -> [u64; 2] {
         self.secrets.map(|secret| {
             let mut hasher = DefaultHasher::new();
             hasher.write_u64(secret);
+            hasher.write_u8(kind as u8);
             hasher.write(key);
             hasher.finish()
         })
@@ -101,7 +134,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::*;
+    use super::{RecordKind::Ordinary, *};
 
     proptest! {
         #[test]
@@ -112,7 +145,7 @@ mod tests {
             let mut map = OffsetMap::new(slots * SLOT_BYTES, 1 << 40, [7, 9]);
             let mut model: HashMap<u16, i64> = HashMap::new();
             for (offset, key) in (0..).zip(keys) {
-                if map.put(&key.to_le_bytes(), Offset(offset)) {
+                if map.put(&key.to_le_bytes(), Ordinary, Offset(offset)) {
                     model.insert(key, offset);
                 } else {
                     prop_assert!(!model.contains_key(&key), "a known key always fits");
@@ -122,7 +155,7 @@ mod tests {
             prop_assert_eq!(map.len(), model.len());
             for key in 0..40u16 {
                 let expected = model.get(&key).map(|offset| Offset(*offset));
-                prop_assert_eq!(map.get(&key.to_le_bytes()), expected);
+                prop_assert_eq!(map.newest(&key.to_le_bytes(), Ordinary), expected);
             }
         }
     }
@@ -134,6 +167,6 @@ mod tests {
         assert_eq!(slots(1 << 30, 100), 126);
         assert_eq!(slots(0, 0), SLOTS_MIN);
         let mut map = OffsetMap::new(1 << 30, 1000, [1, 2]);
-        assert!((0..1000u32).all(|key| map.put(&key.to_le_bytes(), Offset(key.into()))));
+        assert!((0..1000u32).all(|key| map.put(&key.to_le_bytes(), Ordinary, Offset(key.into()))));
     }
 }

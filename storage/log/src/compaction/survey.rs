@@ -8,7 +8,7 @@ use mainstem_record::{BatchHeader, Offset, records};
 use super::{
     CompactError,
     aborted::Aborted,
-    offset_map::OffsetMap,
+    offset_map::{OffsetMap, RecordKind},
     walk::{SourceSegment, Step, Visit, Walk},
 };
 
@@ -92,7 +92,7 @@ fn put_keys(
         let record = record?;
         if let Some(key) = record.key
             && record.offset >= from
-            && !map.put(key, record.offset)
+            && !map.put(key, RecordKind::of(header, &record), record.offset)
         {
             return Ok(Some(record.offset));
         }
