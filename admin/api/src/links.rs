@@ -55,6 +55,17 @@ pub struct RetryLink {
     pub topic: Option<String>,
 }
 
+/// The body of `/links/rewind`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RewindLink {
+    pub name: String,
+    /// The time from which the records are sent again, in milliseconds since the Unix epoch.
+    pub to_ms: i64,
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
 /// The body or query of the other routes of one link.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -133,6 +144,13 @@ pub(super) async fn retry(mut call: Call) -> Reply {
     let RetryLink { name, topic } = call.json(BODY_BYTES_MAX).await?;
     let retried = links.retry(&call.caller, &name, topic);
     Ok(as_json(&links.shown_to(&call.caller, retried.await?)))
+}
+
+pub(super) async fn rewind(mut call: Call) -> Reply {
+    let links = links(&call)?;
+    let body: RewindLink = call.json(BODY_BYTES_MAX).await?;
+    let rewound = links.rewind(&call.caller, &body.name, body.to_ms, body.dry_run);
+    Ok(as_json(&rewound.await?))
 }
 
 pub(super) async fn remove(mut call: Call) -> Reply {

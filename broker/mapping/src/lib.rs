@@ -16,6 +16,7 @@ mod properties;
 mod reach;
 mod record;
 pub mod replay;
+pub mod resent;
 pub mod sparkplug;
 pub mod topic;
 mod topic_of;

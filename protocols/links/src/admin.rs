@@ -17,7 +17,7 @@ use serde_json::{Map, Value};
 
 use crate::{
     LinkSpec,
-    api::{LinkInfo, State, Status},
+    api::{LinkInfo, ResendCounts, State, Status},
     kafka, loops, mqtt,
     remote::Remote,
     selection::{NEEDS_USER, Selection},
@@ -26,10 +26,13 @@ use crate::{
 };
 
 mod remote_starts;
+mod rewind;
 mod set_aside;
 
 /// The timeout of a connection test. The asking node waits 10 s.
 const PROBE_WAIT: Duration = Duration::from_secs(9);
+/// The time that the link's node has to carry out an order. The asking node waits 10 s.
+const ORDER_WAIT: Duration = Duration::from_secs(9);
 /// The time that a node waits for a link to start in the requested revision.
 const START_WAIT: Duration = Duration::from_secs(4);
 
@@ -57,6 +60,8 @@ pub(crate) enum Request {
     Ends(String, Box<LinkSpec>),
     /// Retries or skips set-aside messages. Needs feature level 4.
     SetAside(set_aside::Order),
+    /// Needs feature level 8.
+    Rewind(rewind::RewindOrder),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -67,6 +72,7 @@ pub(crate) enum Answer {
     Ends(BTreeMap<String, RemoteStart>),
     /// The number of set-aside messages that an order concerns.
     Count(usize),
+    Resend(ResendCounts),
 }
 
 impl LinkResponder for Supervisor {
@@ -96,6 +102,7 @@ impl LinkResponder for Supervisor {
                 }
                 Request::Probe(name, spec, known) => probe(&self, &name, &spec, &known).await,
                 Request::SetAside(order) => order.carry_out(&self).await,
+                Request::Rewind(order) => order.carry_out(&self).await,
                 Request::Ends(name, spec) => remote_starts::answer(&self.node, &name, &spec).await,
             }
         })

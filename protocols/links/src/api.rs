@@ -93,6 +93,31 @@ pub struct LinkInfo {
     pub notes: Vec<String>,
 }
 
+/// The numbers of the records that a rewind concerns.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct ResendCounts {
+    /// The records that the link sends again.
+    pub records: u64,
+    /// The oldest timestamp of these records, in milliseconds since the Unix epoch.
+    pub oldest_ms: Option<i64>,
+    /// The records that the link will skip instead, by reason.
+    pub skipped: BTreeMap<String, u64>,
+    /// The records of the link's partitions that the count has not reached in its time.
+    pub uncounted: u64,
+}
+
+/// The result of a rewind, or of its preview.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Rewound {
+    pub name: String,
+    /// True if nothing was changed.
+    pub dry_run: bool,
+    #[serde(flatten)]
+    pub counts: ResendCounts,
+    /// Warnings for the operator.
+    pub notes: Vec<String>,
+}
+
 impl State {
     /// Returns the state's name as in JSON.
     pub fn name(self) -> &'static str {

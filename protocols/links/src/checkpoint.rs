@@ -6,11 +6,13 @@
 //! sent, per remote partition the position, the session at the remote and its subscriptions,
 //! per local topic what is unsent,
 //! and from feature level 4 the retained messages that the remote has, the deletions that
-//! each address has missed, and the Kafka producer
+//! each address has missed, and the Kafka producer,
+//! and during a rewind, from feature level 8, per partition the end of the records to send again
 //! ```
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::Arc,
 };
 
@@ -131,6 +133,23 @@ pub(crate) struct Checkpoint {
     pub(crate) copies: Option<RemoteCopies>,
     /// Stored only together with `copies`.
     pub(crate) producer: Option<SharedProducer>,
+    /// The offsets below which a rewound link has sent the records before. A partition is listed
+    /// until its position is there again. Stored only together with `copies`.
+    pub(crate) resent_ends: BTreeMap<PartitionId, Offset>,
+}
+
+impl Sent {
+    /// Returns the offsets from each of `targets` up to the position, where the position is higher.
+    pub(crate) fn ranges_from(
+        &self,
+        targets: &BTreeMap<PartitionId, Offset>,
+    ) -> BTreeMap<PartitionId, Range<Offset>> {
+        targets
+            .iter()
+            .filter_map(|(id, target)| Some((*id, *target..*self.offsets.get(id)?)))
+            .filter(|(_, range)| !range.is_empty())
+            .collect()
+    }
 }
 
 impl Source {
@@ -251,15 +270,32 @@ impl SharedProducer {
 
 // === impl Checkpoint ===
 
+fn write_offsets(writer: &mut Writer, offsets: &BTreeMap<PartitionId, Offset>) {
+    writer.varint(offsets.len() as u64);
+    for (id, offset) in offsets {
+        writer.partition(*id).offset(*offset);
+    }
+}
+
+fn read_offsets(reader: &mut Reader<'_>) -> Option<BTreeMap<PartitionId, Offset>> {
+    let offsets = reader.list(|reader| Some((reader.partition()?, reader.offset()?)))?;
+    Some(offsets.into_iter().collect())
+}
+
 impl Checkpoint {
+    /// Moves a partition's position from the end of `range` back to its start.
+    pub(crate) fn rewind(&mut self, id: PartitionId, range: &Range<Offset>) {
+        self.sent.offsets.insert(id, range.start);
+        // An earlier rewind may not have reached its end yet.
+        let end = self.resent_ends.entry(id).or_insert(range.end);
+        *end = range.end.max(*end);
+    }
+
     pub(crate) fn encode(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT);
         writer.u64(self.link_id);
 
-        writer.varint(self.sent.offsets.len() as u64);
-        for (id, offset) in &self.sent.offsets {
-            writer.partition(*id).offset(*offset);
-        }
+        write_offsets(&mut writer, &self.sent.offsets);
         match &self.sent.retained {
             RetainedSent::Nothing => writer.u8(0),
             RetainedSent::Through(topic) => writer.u8(1).text(topic),
@@ -296,6 +332,9 @@ impl Checkpoint {
             writer.optional(self.producer.as_ref(), |writer, producer| {
                 producer.write(writer)
             });
+            if !self.resent_ends.is_empty() {
+                write_offsets(&mut writer, &self.resent_ends);
+            }
         }
         writer.finish()
     }
@@ -303,7 +342,7 @@ impl Checkpoint {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader::versioned(bytes, FORMAT)?;
         let link_id = reader.u64()?;
-        let offsets = reader.list(|r| Some((r.partition()?, r.offset()?)))?;
+        let offsets = read_offsets(&mut reader)?;
 
         let retained = match reader.u8()? {
             0 => RetainedSent::Nothing,
@@ -349,15 +388,18 @@ impl Checkpoint {
             producer = reader.optional(SharedProducer::read)?;
         }
 
+        let mut resent_ends = BTreeMap::new();
+        if !reader.rest().is_empty() {
+            resent_ends = read_offsets(&mut reader)?;
+        }
+
         Some(Self {
             link_id,
             copies,
             producer,
+            resent_ends,
             backlogs: backlogs.into_iter().collect(),
-            sent: Sent {
-                offsets: offsets.into_iter().collect(),
-                retained,
-            },
+            sent: Sent { offsets, retained },
             received: Received {
                 positions: positions.into_iter().collect(),
                 subscribed: subscribed.into_iter().collect(),
@@ -409,6 +451,16 @@ mod tests {
         });
         let longer = checkpoint.encode();
         assert!(longer.starts_with(&bytes));
-        assert_eq!(Checkpoint::decode(&longer), Some(checkpoint));
+        assert_eq!(Checkpoint::decode(&longer), Some(checkpoint.clone()));
+
+        let id = PartitionId {
+            topic: TopicId(Uuid::from_u128(3)),
+            index: mainstem_record::PartitionIndex(0),
+        };
+        checkpoint.rewind(id, &(Offset(5)..Offset(9)));
+        checkpoint.rewind(id, &(Offset(2)..Offset(6)));
+        assert_eq!(checkpoint.sent.offsets[&id], Offset(2));
+        assert_eq!(checkpoint.resent_ends[&id], Offset(9));
+        assert_eq!(Checkpoint::decode(&checkpoint.encode()), Some(checkpoint));
     }
 }

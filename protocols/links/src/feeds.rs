@@ -82,6 +82,8 @@ pub(crate) struct Feeds {
     pub(crate) refill: Refill,
     /// Whether the retained messages from before the link's start are in the outbox, or sent.
     has_read_initial: AtomicBool,
+    /// See [`Checkpoint::resent_ends`].
+    resent_ends: BTreeMap<PartitionId, Offset>,
 }
 
 /// Returns the item that skips the unavailable records from `from` up to `next`.
@@ -166,6 +168,7 @@ impl Feeds {
         let feeds = Self {
             refill: Refill::new(selection.view.as_ref(), &link.spec, copies),
             has_read_initial: AtomicBool::new(false),
+            resent_ends: checkpoint.resent_ends.clone(),
             selection,
             link,
             counters,
@@ -210,9 +213,15 @@ impl Feeds {
             .collect()
     }
 
-    fn start(&self, id: PartitionId) -> Offset {
+    /// The offset below which the link sends no record of a partition.
+    pub(crate) fn start(&self, id: PartitionId) -> Offset {
         let found = self.link.starts.binary_search_by_key(&id, |(id, _)| *id);
         found.map_or(Offset::ZERO, |at| self.link.starts[at].1)
+    }
+
+    /// The offset below which the link has sent a partition's records before a rewind.
+    fn resent_end(&self, id: PartitionId) -> Offset {
+        self.resent_ends.get(&id).copied().unwrap_or(Offset::ZERO)
     }
 
     /// Fills the outbox forever.
@@ -290,16 +299,22 @@ impl Feeds {
         }
     }
 
-    /// The next offset that the link reads in each partition, sorted.
+    /// The first offset of a partition that the link has never read. A record that is only to be
+    /// resent counts as read, since it will not bring the remote a retained value.
+    fn first_unread(&self, state: &FeedsState, id: PartitionId) -> Option<Offset> {
+        Some(state.follower.position(id)?.max(self.resent_end(id)))
+    }
+
+    /// The [first unread](Self::first_unread) offset of each partition, sorted.
     fn positions(&self) -> Vec<(PartitionId, Offset)> {
         let state = self.state.lock();
-        let position = |id: &PartitionId| Some((*id, state.follower.position(*id)?));
+        let position = |id: &PartitionId| Some((*id, self.first_unread(&state, *id)?));
         state.feeds.keys().filter_map(position).collect()
     }
 
     /// Whether the link has yet to read a record from the log.
     pub(crate) fn is_unread(&self, id: PartitionId, offset: Offset) -> bool {
-        let next = self.state.lock().follower.position(id);
+        let next = self.first_unread(&self.state.lock(), id);
         next.is_none_or(|next| offset >= next)
     }
 
@@ -503,7 +518,10 @@ impl Feeds {
             Ok(chunk) if chunk.next > offset && knows_routes => {
                 let decoder =
                     Decoder::new(&self.selection, image, from.clone(), chunk.next.min(end));
-                let (mut items, next) = decoder.within(bytes_max).decode(&chunk);
+                let (mut items, next) = decoder
+                    .within(bytes_max)
+                    .resending_below(self.resent_end(id))
+                    .decode(&chunk);
                 let record = image
                     .partition(id)
                     .filter(|record| record.is_thinned_from(offset));

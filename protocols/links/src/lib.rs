@@ -11,6 +11,7 @@
 //!   ownership.rs   whether this node may still act for it   loops.rs   what keeps links from copying in a circle
 //!   client.rs      the same clients, for `mainstem demo` and `mainstem bench`
 //!   memory.rs      each link's part of the node's memory  violation.rs  positions that must not be stored
+//!   rewind.rs      sending records again                    scan.rs    reads that move no position
 //!
 //!   log ─► feeds.rs, decode.rs ─► outbox.rs ─► mqtt/ or kafka/ ─► remote
 //!                                  ▲ ▲ ▲ acknowledgements ◄────────────┘
@@ -28,6 +29,8 @@
 //!   (`ownership.rs`).
 //! - I-LINK-6: a message is confirmed only after all earlier ones of its MQTT topic, so the remote's last
 //!   message of a topic is the newest (`mqtt/window/`, `set_aside/`).
+//! - I-LINK-7: a record below a position that a rewind has left is sent without RETAIN, and marked as resent
+//!   (`rewind.rs`, `decode.rs`).
 
 mod admin;
 pub mod api;
@@ -48,7 +51,9 @@ mod pace;
 pub mod planted;
 mod refill;
 mod remote;
+mod rewind;
 mod running;
+mod scan;
 mod selection;
 mod set_aside;
 mod spec;

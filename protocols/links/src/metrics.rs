@@ -77,6 +77,10 @@ impl Skip {
         "not_connected",
         "maybe_missed",
     ];
+
+    pub(crate) fn label(self) -> &'static str {
+        Self::LABELS[self as usize]
+    }
 }
 
 // === impl Metrics ===
@@ -194,7 +198,7 @@ impl Counters {
     /// Counts and logs `count` records, of which `record` is the first.
     pub(crate) fn skip(&self, why: Skip, count: u64, record: &dyn Display) {
         self.skipped[why as usize].inc_by(count);
-        let reason = Skip::LABELS[why as usize];
+        let reason = why.label();
         tracing::warn!(link = %self.link, reason, count, %record, "link skipped records");
     }
 

@@ -1,11 +1,12 @@
 //! One link on the node that runs the link. [`Running`] reads the log, reconnects with a back-off,
 //! stores checkpoints and reports the status, all in one task.
 
-use std::{collections::BTreeMap, fmt::Display, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt::Display, ops::Range, sync::Arc, time::Duration};
 
 use mainstem_broker::{Broker, Caller, FeatureLevel};
 use mainstem_broker_core::routing::wire::Guard;
 use mainstem_metadata::links::Link;
+use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -67,7 +68,8 @@ pub(crate) struct Running {
     session_expiry_s: Mutex<Option<u32>>,
     /// Ends the back-off.
     retry: Notify,
-    /// Cancelled once a position has failed a check. This run then stores no checkpoint, and ends.
+    /// Cancelled once this run's positions no longer count, as after a failed check or a rewind.
+    /// The run then stores no checkpoint, and ends.
     discarded: CancellationToken,
 }
 
@@ -136,7 +138,7 @@ impl Running {
         }
     }
 
-    /// Runs the link until the future is dropped, or a position fails a check.
+    /// Runs the link until the future is dropped, or its positions are discarded.
     pub(crate) async fn run(&self, metrics: &Metrics) {
         let env = &self.remote.env;
         let checkpoints = async {
@@ -400,11 +402,49 @@ impl Running {
         Failure::retry(RELOADING)
     }
 
+    /// Keeps this run from storing further checkpoints, since the next run may begin.
+    pub(crate) fn end(&self) {
+        self.discarded.cancel();
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.discarded.is_cancelled()
+    }
+
     /// Stores a checkpoint if the progress has changed.
     pub(crate) async fn save(&self) -> Result<(), Failure> {
         let mut stored = self.stored.lock().await;
-        if self.discarded.is_cancelled() {
-            return Err(Failure::retry(RELOADING));
+        let checkpoint = self.checkpoint(&stored)?;
+        self.store(&mut stored, checkpoint).await
+    }
+
+    /// Moves the positions that are beyond their `targets` back, and returns the offsets that they
+    /// have left. The supervisor starts the link again from the new checkpoint.
+    pub(crate) async fn rewind(
+        &self,
+        targets: &BTreeMap<PartitionId, Offset>,
+    ) -> Result<BTreeMap<PartitionId, Range<Offset>>, Failure> {
+        let mut stored = self.stored.lock().await;
+        let mut checkpoint = self.checkpoint(&stored)?;
+        let ranges = checkpoint.sent.ranges_from(targets);
+        if ranges.is_empty() {
+            return Ok(ranges);
+        }
+        for (id, range) in &ranges {
+            checkpoint.rewind(*id, range);
+        }
+
+        // Even a write that fails or is abandoned may have taken effect, so the run ends either way.
+        let _end = self.discarded.clone().drop_guard();
+        self.store(&mut stored, checkpoint).await?;
+        tracing::info!(link = %self.name, partitions = ranges.len(), "link rewound");
+        Ok(ranges)
+    }
+
+    /// Returns the checkpoint that is to follow `stored`.
+    fn checkpoint(&self, stored: &Checkpoint) -> Result<Checkpoint, Failure> {
+        if self.has_ended() {
+            return Err(Failure::retry("the link is restarting; try again"));
         }
 
         let image = self.broker.image();
@@ -420,15 +460,22 @@ impl Running {
         // The positions are read first, so that no position passes a deletion that the copies do
         // not list.
         let copies = self.feeds.refill.copies(&self.outbox);
-        let checkpoint = Checkpoint {
+
+        let mut resent_ends = stored.resent_ends.clone();
+        resent_ends.retain(|id, end| sent.offsets.get(id).is_some_and(|next| *next < *end));
+
+        Ok(Checkpoint {
             copies: is_level_4.then_some(copies),
             producer: self.producer.lock().clone(),
             backlogs,
             link_id: self.link.id,
             sent,
             received: self.received.lock().clone(),
-        };
+            resent_ends,
+        })
+    }
 
+    async fn store(&self, stored: &mut Checkpoint, checkpoint: Checkpoint) -> Result<(), Failure> {
         if checkpoint != *stored {
             // A node that has regained the partition must not overwrite another node's later
             // checkpoint.

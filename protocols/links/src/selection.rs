@@ -3,7 +3,8 @@
 use std::{collections::BTreeSet, net::Ipv4Addr, sync::Arc};
 
 use mainstem_broker::{
-    Broker, Caller, Image, LINK_CLIENT_PREFIX, LinkNode, LinkView, Principal, Protocol, Topic,
+    Broker, Caller, Image, LINK_CLIENT_PREFIX, LinkNode, LinkView, Principal, Protocol, Publish,
+    Topic,
     security::{Operation, Resource},
 };
 use mainstem_record::{Offset, PartitionId, PartitionIndex};
@@ -206,6 +207,12 @@ impl Selection {
             let stored_in = view.kafka_topic_of(&self.node.image(), name);
             stored_in.is_some_and(|topic| view.retains_last_values(&topic))
         })
+    }
+
+    /// Whether an inbound publish would replace the retained message of its local topic.
+    pub(crate) fn is_retaining(&self, publish: &Publish) -> bool {
+        publish.retain
+            || (self.is_last_value(&publish.topic) && !publish.properties.is_historical())
     }
 
     /// Whether the user may read this record. The caller has called [`Selection::check`].

@@ -9,7 +9,7 @@ use mainstem_broker_core::core::is_legal_topic_name;
 use mainstem_broker_mapping::topic;
 use serde_json::{Map, Value};
 
-use crate::LinkSpec;
+use crate::{LinkSpec, loops::MARK_PROPERTY};
 
 /// The longest name of a link.
 const NAME_BYTES_MAX: usize = 64;
@@ -145,6 +145,19 @@ pub(crate) fn merged(
 /// Whether a message that its destination rejects is set aside, instead of blocking the link.
 pub(crate) fn sets_aside(spec: &LinkSpec) -> bool {
     spec.on_reject.as_deref() == Some("set-aside")
+}
+
+/// Whether `--drop-properties` covers the property `name`.
+pub(crate) fn drops(spec: &LinkSpec, name: &str) -> bool {
+    let mut given = spec.drop_properties.iter();
+    given.any(|given| given == name || given == "all")
+}
+
+/// Whether an MQTT link adds the mark of a resent message. A link that drops both the
+/// messages' user properties and its own may have a remote that takes none.
+pub(crate) fn marks_resent(spec: &LinkSpec) -> bool {
+    let drops_all = drops(spec, "user") && drops(spec, MARK_PROPERTY);
+    spec.protocol.as_deref() != Some("3.1.1") && !drops_all
 }
 
 /// Whether any topic of an MQTT link matches both `--in` and `--out`.

@@ -74,7 +74,11 @@ impl Supervisor {
         loop {
             let found = all.borrow_and_update().get(name).cloned();
             match found {
-                Some(running) if running.link.id == id && running.link.revision >= revision => {
+                Some(running)
+                    if running.link.id == id
+                        && running.link.revision >= revision
+                        && !running.has_ended() =>
+                {
                     return Some(running);
                 }
                 _ => all.changed().await.ok()?,
@@ -255,6 +259,7 @@ impl Supervisor {
         // If this save fails, the next run resends the records that were acknowledged after the
         // last checkpoint.
         let _ = running.remote.env.timeout(SAVE_WAIT, running.save()).await;
+        running.end();
     }
 
     async fn load(&self, name: &str, link_id: u64) -> Checkpoint {

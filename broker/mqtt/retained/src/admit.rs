@@ -136,7 +136,9 @@ impl Retained {
             .admit_flagged(publish, client_id, may_be_rejected)
             .await?;
         Ok(retained.or_else(|| {
-            self.certifies(&publish.topic).then(|| Candidate {
+            let gets_certificate =
+                self.certifies(&publish.topic) && !publish.properties.is_resent();
+            gets_certificate.then(|| Candidate {
                 bytes: 0,
                 setting: None,
                 clearing: None,

@@ -308,7 +308,8 @@ impl DecoderTerm<'_> {
         for (message, complete_from) in &page.messages {
             let decoded = self.apply(message, *complete_from, sources).await;
             let mut allowance = allowance_of(&message.payload);
-            for reading in decoded.ok_or(ErrorCode::LeaderNotAvailable)?.readings {
+            for mut reading in decoded.ok_or(ErrorCode::LeaderNotAvailable)?.readings {
+                reading.is_historical |= message.is_resent;
                 self.output.push(&reading, &mut allowance);
                 if self.output.is_full() {
                     self.flush().await?;

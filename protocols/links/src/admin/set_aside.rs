@@ -1,17 +1,12 @@
 //! The operator's commands that retry or skip the messages that a link has set aside.
 
-use std::time::Duration;
-
 use mainstem_broker::{Caller, FeatureLevel};
 use mainstem_broker_core::query::common::Error;
 use mainstem_env::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, Links, Request, link_of};
+use super::{Answer, Links, ORDER_WAIT, Request, link_of};
 use crate::{api::LinkInfo, supervisor::Supervisor};
-
-/// The time that the link's node has to carry out an order. The asking node waits 10 s.
-const ORDER_WAIT: Duration = Duration::from_secs(9);
 
 #[derive(Clone, Serialize, Deserialize)]
 enum Action {

@@ -68,7 +68,7 @@ impl<'a> Encoder<'a> {
             dropped: dropped.map(|(_, id)| id.bit()).sum(),
             adds_mark: !drops(MARK_PROPERTY),
             adds_time: !drops(ORIGIN_TIME),
-            marks_resent: terms.is_mainstem || spec::marks_resent(&link.remote.spec),
+            marks_resent: spec::marks_resent(&link.remote.spec),
             aliases: Aliases::new(terms.aliases_max),
         }
     }

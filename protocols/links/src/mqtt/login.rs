@@ -25,7 +25,7 @@ use crate::{
     loops::MARK_PROPERTY,
     remote::{Io, Remote},
     running::Running,
-    spec::{is_two_way, sets_aside},
+    spec::{drops, is_two_way, sets_aside},
 };
 
 pub(super) const KEEP_ALIVE_S: u16 = 30;
@@ -103,8 +103,7 @@ impl Declaration {
             return if is_bridge { Self::Bridge } else { Self::None };
         }
 
-        let is_dropped = |name: &String| name == MARK_PROPERTY || name == "all";
-        if spec.drop_properties.iter().any(is_dropped) {
+        if drops(spec, MARK_PROPERTY) {
             Self::None
         } else {
             Self::Link

@@ -10,9 +10,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mainstem_broker::{Isolation, LinkView, Message, PublishError};
+use mainstem_broker::{LinkView, Message, PublishError};
 use mainstem_env::BoxFuture;
-use mainstem_log::{Read, ReadError};
 use mainstem_mqtt::codec;
 use mainstem_record::PartitionId;
 use tokio::sync::MutexGuard;
@@ -22,11 +21,10 @@ use super::{
     inbound::{self, Arrival, Content},
 };
 use crate::{
-    decode::Decoder,
     failure::Failure,
-    feeds::READ_BYTES,
     outbox::{Body, Item, Source},
     running::Running,
+    scan::Scan,
 };
 
 /// The site's last retained record of each two-way topic among some records.
@@ -175,47 +173,14 @@ async fn read_later_records(
     starts.sort_unstable_by_key(|source| (source.partition, source.offset));
     starts.dedup_by_key(|source| source.partition);
 
-    for mut from in starts {
+    for from in starts {
         let Some(topic) = image.topic_by_id(from.partition.topic) else {
             continue;
         };
 
-        let unreadable = |_| Failure::retry(format!("failed to read topic {}", topic.name));
-        let reader = selection
-            .node
-            .reader(from.partition)
-            .map_err(drop)
-            .map_err(unreadable)?;
-        let end = reader.ends().stable_end;
-
-        while from.offset < end {
-            let read = Read {
-                from: from.offset,
-                bytes_max: READ_BYTES,
-                at_least_one_batch: true,
-                end,
-            };
-            let isolation = Isolation::ReadCommitted;
-            let found = match view.labels(topic) {
-                Some(labels) => reader.read_matching(labels, read, isolation).await,
-                None => reader.read_isolated(read, isolation).await,
-            };
-
-            from.offset = match found {
-                Ok(chunk) if chunk.next > from.offset => {
-                    let until = chunk.next.min(end);
-                    let decoder = Decoder::new(selection, &image, from.clone(), until);
-                    let (items, next) = decoder.with_inbound().decode(&chunk);
-                    note_later_records(suspects, items);
-                    next
-                }
-                Err(ReadError::OutOfRange { log_start, .. }) if log_start > from.offset => {
-                    log_start
-                }
-                Err(ReadError::Damaged { end, .. }) => end.max(from.offset.next()),
-                _ => return Err(unreadable(())),
-            };
-            tokio::task::yield_now().await;
+        let mut scan = Scan::new(selection, &image, view.labels(topic), from)?;
+        while let Some(items) = scan.next().await? {
+            note_later_records(suspects, items);
         }
     }
     Ok(())

@@ -222,8 +222,7 @@ fn arrive_again(
     }
 
     let selection = &link.selection;
-    let is_contested = selection.sends(&publish.topic)
-        && (publish.retain || selection.is_last_value(&publish.topic));
+    let is_contested = selection.sends(&publish.topic) && selection.is_retaining(&publish);
     let contest = is_contested.then(|| contests.begin(&publish.topic));
     let crossed_from_ms = if message.is_outdated {
         i64::MIN

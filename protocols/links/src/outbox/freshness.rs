@@ -71,17 +71,7 @@ impl Freshness {
 
     /// Returns the reason for which a record must not be sent any more, if there is one.
     pub(crate) fn staleness(&self, record: &Outgoing) -> Option<Skip> {
-        let age_ms = || {
-            self.selection
-                .node
-                .env()
-                .timeline()
-                .age_ms(record.timestamp_ms)
-        };
-        let is_old = self
-            .age_ms_max
-            .is_some_and(|max| record.timestamp_ms >= 0 && age_ms() > max);
-        let too_old = is_old.then_some(Skip::MaxAge);
+        let too_old = self.is_old(record.timestamp_ms).then_some(Skip::MaxAge);
         let Body::Message(message) = &record.body else {
             return too_old;
         };
@@ -94,6 +84,21 @@ impl Freshness {
             && (source.offset == NO_OFFSET
                 || !view.is_replaced(&message.topic, source.partition, source.offset));
         (!is_state).then_some(why)
+    }
+
+    /// Returns the reason for which a message would be skipped after a rewind. The link then logs
+    /// in again, and sends the message without RETAIN.
+    pub(crate) fn staleness_of_resent(&self, message: &Message, timestamp_ms: i64) -> Option<Skip> {
+        if self.is_live(message) {
+            return Some(Skip::NotConnected);
+        }
+        self.is_old(timestamp_ms).then_some(Skip::MaxAge)
+    }
+
+    fn is_old(&self, timestamp_ms: i64) -> bool {
+        let age_ms = || self.selection.node.env().timeline().age_ms(timestamp_ms);
+        self.age_ms_max
+            .is_some_and(|max| timestamp_ms >= 0 && age_ms() > max)
     }
 
     fn is_live(&self, message: &Message) -> bool {

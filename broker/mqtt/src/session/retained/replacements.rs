@@ -4,7 +4,6 @@
 use std::collections::HashMap;
 
 use mainstem_broker_follower::LogFollower;
-use mainstem_broker_mapping::sparkplug::HISTORICAL_HEADER;
 use mainstem_record::{Offset, PartitionId};
 
 use crate::{
@@ -38,9 +37,7 @@ impl Replacements {
     pub(super) fn note(&mut self, delivery: &Delivery) {
         let message = &delivery.message;
         let token = &delivery.token;
-        let mut properties = message.properties.user.iter();
-        let is_historical =
-            !message.retain && properties.any(|(name, _)| name == HISTORICAL_HEADER);
+        let is_historical = !message.retain && message.properties.is_historical();
         if matches!(token.origin, Origin::OwnFollower) && !is_historical {
             let latest = self.topics.entry(topic_hash(&message.topic)).or_default();
             latest.any = Some((token.partition, token.offset));
