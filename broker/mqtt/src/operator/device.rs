@@ -35,6 +35,9 @@ pub(super) async fn here(sessions: &SessionAdmin, client_id: &str) -> Option<Dev
         device.by_service = caller.is_of_service();
     }
     device.last_disconnect = sessions.last_disconnect(client_id);
+    device.last_published_ms = sessions
+        .activity(client_id)
+        .and_then(|activity| activity.last_published_ms);
     (device.session.is_some() || device.last_disconnect.is_some()).then_some(device)
 }
 
@@ -62,6 +65,11 @@ impl MqttAdmin {
                 .iter_mut()
                 .filter_map(|(_, part)| part.last_disconnect.take())
                 .max_by_key(|disconnect| disconnect.at_ms);
+            let last_published_ms = found
+                .answered
+                .iter()
+                .filter_map(|(_, part)| part.last_published_ms)
+                .max();
 
             // While a session moves, two nodes have it. Prefer the node at which the session is
             // online.
@@ -75,6 +83,7 @@ impl MqttAdmin {
             let (_, mut device) =
                 found.first("no session or recent connection has this client id")?;
             (device.last_disconnect, device.unreachable) = (last_disconnect, unreachable);
+            device.last_published_ms = last_published_ms;
 
             if let Some(session) = &mut device.session {
                 self.sight(caller).hide_will(session);

@@ -15,7 +15,7 @@ use crate::{
         keeper::Keeper,
         lifecycle::SessionLifecycle,
         presence::ConnectionEvents,
-        state::{SessionEntry, SessionState, encode},
+        state::{SessionEntry, SessionState, connection::Activity, encode},
         store::{Sessions, writer::SessionWriter},
         subscriptions::Subscriptions,
     },
@@ -282,6 +282,21 @@ impl SessionAdmin {
         self.lifecycle.end_session(&entry).await;
         drop(control);
         written.map(|()| true)
+    }
+
+    /// Returns the activity of a client's present connection to this node.
+    pub(crate) fn connection_activity(&self, client_id: &str) -> Option<Activity> {
+        let entry = self.sessions.entries.get(client_id)?;
+        let state = entry.state.lock();
+        Some(state.details()?.counters.activity(&self.core.env))
+    }
+
+    /// Returns the activity of a client's present and remembered connections to this node.
+    pub(crate) fn activity(&self, client_id: &str) -> Option<Activity> {
+        // A connection is remembered before it leaves the session, so this order misses none.
+        let present = self.connection_activity(client_id);
+        let ended = self.sessions.devices.activity(client_id);
+        present.into_iter().chain(ended).reduce(Activity::merge)
     }
 
     /// Returns the end of a client's last connection to this node, if the node remembers one.

@@ -159,6 +159,12 @@ fn lines(described: &Described) -> Vec<String> {
             .map(|totals| format!("counters {}", counters(totals))),
     );
     lines.extend(device.window.map(|size| format!("window messages={size}")));
+    if device.last_published_ms.is_some() {
+        lines.push(format!(
+            "last_publish at={}",
+            time(device.last_published_ms)
+        ));
+    }
     lines.extend(device.last_disconnect.as_ref().map(|disconnect| {
         format!(
             "last_disconnect at={} node={} reason={} {}",

@@ -9,7 +9,10 @@ use crate::{
     incidents::{EarlyLoss, FailedPublish, NAMED_BYTES_MAX, QuotaPause, RECENT_MS},
     mqtt_api::{ConnectionEnd, Grant, GrantedSubscription, RejectedConnect},
     operator::sessions::{Scope, SessionAdmin},
-    session::{pace::pace, state::SessionEntry},
+    session::{
+        pace::pace,
+        state::{SessionEntry, connection::Activity},
+    },
 };
 
 /// The maximum number of subscriptions in the diagnosis of a device.
@@ -43,6 +46,9 @@ pub(crate) struct Evidence {
     /// the last such publish of any connection. `None` below feature level 6.
     #[serde(default)]
     pub(super) failure: Option<FailedPublish>,
+    /// The activity of the present and the remembered connections. An older node reports none.
+    #[serde(default)]
+    pub(super) activity: Option<Activity>,
     /// The session's subscriptions. Empty unless the request is for a diagnosis.
     pub(super) subscriptions: Vec<GrantedSubscription>,
 }
@@ -104,6 +110,7 @@ impl Evidence {
             incidents.forget_withholding(client_id, admin.core.env.wall_ms() - RECENT_MS);
         }
 
+        evidence.activity = admin.activity(client_id);
         evidence.ends = incidents.ends(client_id);
         evidence.early_losses = incidents.early_losses(client_id);
         evidence.loss = incidents.loss(client_id);
@@ -193,6 +200,8 @@ impl Evidence {
         for part in parts {
             whole.ends.extend(part.ends);
             whole.early_losses.extend(part.early_losses);
+            let activities = whole.activity.into_iter().chain(part.activity);
+            whole.activity = activities.reduce(Activity::merge);
             let losses = whole.loss.into_iter().chain(part.loss);
             whole.loss = losses.max_by_key(|loss| loss.at_ms);
             if whole.connected_at_ms.is_none() {

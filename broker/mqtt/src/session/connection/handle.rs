@@ -102,6 +102,7 @@ impl Session {
             appends: OnceLock::new(),
             earlier,
             confirmed_stall: AtomicU64::new(connections.sessions.last_stall()),
+            counters: Arc::new(ConnectionCounters::new(connections.core.env.now())),
             connections,
             entry,
             epoch,
@@ -109,7 +110,6 @@ impl Session {
             published_at_ms: AtomicI64::new(i64::MAX),
             qos2_queue: OnceLock::new(),
             route: Mutex::new(None),
-            counters: Arc::default(),
             is_ended: false,
         }
     }

@@ -1,6 +1,6 @@
 //! A connection's reports to operators and to presence.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, time::Duration};
 
 use mainstem_log::AppendError;
 
@@ -100,9 +100,9 @@ impl Session {
     }
 
     /// Adds one accepted publish and its payload bytes to this connection's traffic counters, which
-    /// operators see.
-    pub fn count_published(&self, payload_bytes: usize) {
-        self.counters.received(payload_bytes as u64);
+    /// operators see. `now` is the caller's last reading of the monotonic clock.
+    pub fn count_published(&self, payload_bytes: usize, now: Duration) {
+        self.counters.received(payload_bytes as u64, now);
     }
 
     /// Records why this connection ends. `reason` is the label of
@@ -126,6 +126,7 @@ impl Session {
             user: self.user_key(),
             reason,
             counters: self.counters.read(),
+            activity: self.counters.activity(&self.connections.core.env),
         };
 
         let mut has_assigned_id = false;

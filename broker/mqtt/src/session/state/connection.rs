@@ -1,11 +1,16 @@
 //! The part of a session's state that describes the current connection.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU8, AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU8, AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
+use mainstem_env::Env;
 use mainstem_record::BrokerId;
+use serde::{Deserialize, Serialize};
 
 use crate::mqtt_api::Counters;
 
@@ -61,7 +66,21 @@ pub(crate) struct ConnectionCounters {
     bytes_in: AtomicU64,
     messages_out: AtomicU64,
     bytes_out: AtomicU64,
+    /// The start of the connection, in milliseconds of the monotonic clock.
+    began_ms: u64,
+    /// The time of the last accepted publish on the same clock, or 0 before the first.
+    published_ms: AtomicU64,
     pub(crate) failures: FailuresLeft,
+}
+
+/// The times from which a client's silence follows, over one or more of its connections. Both are
+/// in milliseconds since the Unix epoch.
+#[derive(Debug, Default, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Activity {
+    /// The start of the first connection.
+    pub(crate) first_seen_ms: i64,
+    /// The time of the last accepted publish. `None` if the connections have had none.
+    pub(crate) last_published_ms: Option<i64>,
 }
 
 /// The number of a connection's publishes that have yet to fail in a row before the connection
@@ -72,6 +91,21 @@ pub(crate) struct FailuresLeft(AtomicU8);
 /// Adds to a counter that has a single writer, which needs no locked instruction.
 fn add(counter: &AtomicU64, amount: u64) {
     counter.store(counter.load(Ordering::Relaxed) + amount, Ordering::Relaxed);
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+// === impl Activity ===
+
+impl Activity {
+    pub(crate) fn merge(self, other: Self) -> Self {
+        Self {
+            first_seen_ms: self.first_seen_ms.min(other.first_seen_ms),
+            last_published_ms: self.last_published_ms.max(other.last_published_ms),
+        }
+    }
 }
 
 // === impl FailuresLeft ===
@@ -105,6 +139,14 @@ impl FailuresLeft {
 // === impl ConnectionCounters ===
 
 impl ConnectionCounters {
+    /// Creates the counters of a connection that begins at the monotonic time `now`.
+    pub(crate) fn new(now: Duration) -> Self {
+        Self {
+            began_ms: millis(now),
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn sent(&self, messages: u64, bytes: u64) {
         add(&self.messages_out, messages);
         add(&self.bytes_out, bytes);
@@ -119,8 +161,20 @@ impl ConnectionCounters {
         }
     }
 
-    pub(crate) fn received(&self, bytes: u64) {
+    pub(crate) fn activity(&self, env: &Env) -> Activity {
+        let published_ms = self.published_ms.load(Ordering::Relaxed);
+        let origin_ms = env.wall_ms().saturating_sub_unsigned(millis(env.now()));
+        let wall_ms = |ms: u64| origin_ms.saturating_add_unsigned(ms);
+        Activity {
+            first_seen_ms: wall_ms(self.began_ms),
+            last_published_ms: (published_ms > 0).then(|| wall_ms(published_ms)),
+        }
+    }
+
+    pub(crate) fn received(&self, bytes: u64, now: Duration) {
         add(&self.messages_in, 1);
         add(&self.bytes_in, bytes);
+        self.published_ms
+            .store(millis(now).max(1), Ordering::Relaxed);
     }
 }

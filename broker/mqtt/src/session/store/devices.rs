@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use crate::{
     incidents::UserKey,
     mqtt_api::{Counters, LastDisconnect},
+    session::state::connection::Activity,
 };
 
 /// The maximum number of clients' last disconnects in each of the two maps that remember them for
@@ -22,6 +23,8 @@ pub(crate) struct Departure {
     pub(crate) user: UserKey,
     pub(crate) reason: &'static str,
     pub(crate) counters: Counters,
+    /// Once remembered, this covers the client's earlier connections too.
+    pub(crate) activity: Activity,
 }
 
 /// The in-memory state for operators who inspect an MQTT client: recent disconnects, and the lock
@@ -46,16 +49,20 @@ fn key(client_id: &str) -> u64 {
 
 impl Devices {
     /// Remembers a client's last disconnect, and returns the one before.
-    pub(crate) fn remember(&self, client_id: &str, departure: Departure) -> Option<Departure> {
+    pub(crate) fn remember(&self, client_id: &str, mut departure: Departure) -> Option<Departure> {
         let key = key(client_id);
         let [newer, older] = &mut *self.departures.lock();
+        let previous = newer.get(&key).or_else(|| older.get(&key)).copied();
+        if let Some(previous) = previous {
+            departure.activity = departure.activity.merge(previous.activity);
+        }
+
         if newer.len() >= GENERATION_MAX {
             std::mem::swap(newer, older);
             newer.clear();
         }
-        newer
-            .insert(key, departure)
-            .or_else(|| older.get(&key).copied())
+        newer.insert(key, departure);
+        previous
     }
 
     pub(crate) fn forget_user(&self, user: UserKey) {
@@ -64,14 +71,22 @@ impl Devices {
         }
     }
 
-    /// Returns the end of the client's last connection to this `node`, if that is still remembered.
-    pub(crate) fn last_disconnect(&self, client_id: &str, node: i32) -> Option<LastDisconnect> {
+    fn find(&self, client_id: &str) -> Option<Departure> {
         let key = key(client_id);
-        let found = *self
-            .departures
+        self.departures
             .lock()
             .iter()
-            .find_map(|generation| generation.get(&key))?;
+            .find_map(|generation| generation.get(&key).copied())
+    }
+
+    /// Returns the activity of the client's remembered connections to this node that have ended.
+    pub(crate) fn activity(&self, client_id: &str) -> Option<Activity> {
+        Some(self.find(client_id)?.activity)
+    }
+
+    /// Returns the end of the client's last connection to this `node`, if that is still remembered.
+    pub(crate) fn last_disconnect(&self, client_id: &str, node: i32) -> Option<LastDisconnect> {
+        let found = self.find(client_id)?;
         Some(LastDisconnect {
             at_ms: found.at_ms,
             node,
@@ -94,6 +109,7 @@ mod tests {
                 user: UserKey::of(None),
                 reason: "client",
                 counters: Counters::default(),
+                activity: Activity::default(),
             };
             devices.remember(&number.to_string(), departure);
         }

@@ -121,7 +121,8 @@ impl Shell<'_> {
         metrics.published(convert::qos_up(publish.qos), elapsed);
         if is_appended {
             metrics.produced(publish.payload.len());
-            self.session.count_published(publish.payload.len());
+            self.session
+                .count_published(publish.payload.len(), self.deadlines.now);
         }
     }
 
