@@ -60,25 +60,13 @@ export function useSorting(name: string, change: (query: Query) => void = amend)
   return { order, onOrder };
 }
 
-interface SortHeaderProps extends Sorting {
-  column: string;
-  kind?: string;
-  /** The width of a column that its cells do not size. */
-  characters?: number;
-  children: ComponentChildren;
-}
-
 /** A click sorts ascending, the next descending, and the third restores the list's own order. */
-export function SortHeader({ order, onOrder, column, kind, characters, children }: SortHeaderProps) {
+export function SortHeader(props: Sorting & { column: string; kind?: string; children: ComponentChildren }) {
+  const { order, onOrder, column, kind, children } = props;
   const own = order?.column === column ? order : undefined;
   const turn = () => onOrder(own?.isDescending ? undefined : { column, isDescending: !!own });
   return (
-    <th
-      scope="col"
-      class={characters === undefined ? kind : "sized"}
-      style={{ "--characters": characters }}
-      aria-sort={own && (own.isDescending ? "descending" : "ascending")}
-    >
+    <th scope="col" class={kind} aria-sort={own && (own.isDescending ? "descending" : "ascending")}>
       <button type="button" class="sort" onClick={turn}>
         {children}
       </button>

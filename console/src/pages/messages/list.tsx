@@ -12,6 +12,8 @@ import { idOf } from "./records";
 const UNAVAILABLE_SHOWN_MAX = 5;
 /** The widest column of a field fits any 64-bit number. Longer values wrap. */
 const FIELD_CHARACTERS_MAX = 24;
+/** The style sheet has a class for each multiple of so many characters. */
+const FIELD_CHARACTERS_STEP = 6;
 
 interface ListProps {
   items: LogRecord[];
@@ -57,20 +59,21 @@ function Field({ of: field, isGuessed }: { of?: LogRecord["value"]; isGuessed?: 
   );
 }
 
-/** The width of each field's column in characters. Every row is laid out by itself, so all need the same. */
-function widthsOf(records: LogRecord[], columns: string[]): number[] {
+/** The classes that size each field's column. Every row is laid out by itself, so all need the same. */
+function widthsOf(records: LogRecord[], columns: string[]): string[] {
   return columns.map((path, index) => {
     const lengths = records.map((record) => sortText(record, String(index)).length);
-    return Math.min(Math.max(path.length, ...lengths), FIELD_CHARACTERS_MAX);
+    const characters = Math.min(Math.max(path.length, ...lengths), FIELD_CHARACTERS_MAX);
+    return `sized sized-${Math.ceil(characters / FIELD_CHARACTERS_STEP) * FIELD_CHARACTERS_STEP}`;
   });
 }
 
-function Contents({ record, columns, widths }: { record: LogRecord; columns: string[]; widths: number[] }) {
+function Contents({ record, columns, widths }: { record: LogRecord; columns: string[]; widths: string[] }) {
   const { fields, fields_guessed, decoded, value } = record;
   return (
     <>
       {columns.map((path, index) => (
-        <td key={index} class="sized" style={{ "--characters": widths[index] }} data-label={path}>
+        <td key={index} class={widths[index]} data-label={path}>
           <div>
             <Field of={fields?.[index]} isGuessed={fields_guessed} />
           </div>
@@ -91,8 +94,8 @@ export function RecordList({ items: listed, columns, selected, onSelect, onAppro
   const { order, onOrder } = useSorting("", adjust);
   const items = order ? sorted(listed, (record) => sortText(record, order.column), order) : listed;
   const widths = widthsOf(items, columns);
-  const header = (column: string, name: string, characters?: number) => (
-    <SortHeader key={column} order={order} onOrder={onOrder} column={column} characters={characters}>
+  const header = (column: string, name: string, kind?: string) => (
+    <SortHeader key={column} order={order} onOrder={onOrder} column={column} kind={kind}>
       <Text of={name} max={40} />
     </SortHeader>
   );
