@@ -480,9 +480,9 @@ impl Named {
 
 impl Action for LinkAction {
     fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-        let change = |route: &str, body: Value, done: &str| {
+        let send = |client: &Client, route: &str, body: Value, done: &str| {
             let path = format!("/api/v1/links/{route}");
-            let link: LinkInfo = Client::new(options)?.post(&path, &body)?;
+            let link: LinkInfo = client.post(&path, &body)?;
             output::show(options, &link, |link| {
                 let notes = link.notes.iter().map(|note| escape::line(note));
                 [format!("{done}{}", line(link))]
@@ -491,22 +491,23 @@ impl Action for LinkAction {
                     .collect()
             })
         };
-        let warn = |link: &LinkArguments| {
-            let planned = PlannedChange::SetLink(Box::new(link.spec()?));
-            warnings::show(&Client::new(options)?, &planned)
+        let change =
+            |route: &str, body: Value, done: &str| send(&Client::new(options)?, route, body, done);
+        let set = |link: &LinkArguments, route: &str, body: Value, done: &str| {
+            let client = Client::new(options)?;
+            warnings::show(&client, &PlannedChange::SetLink(Box::new(link.spec()?)))?;
+            send(&client, route, body, done)
         };
         let named = |link: &Named| serde_json::to_value(link.body());
 
         match self {
             Self::Add { link, from, paused } => {
                 let body = link.to_add(from.clone(), *paused)?;
-                warn(link)?;
-                change("add", serde_json::to_value(body)?, "added ")
+                set(link, "add", serde_json::to_value(body)?, "added ")
             }
             Self::Alter { link, reset } => {
                 let body = link.to_alter(reset)?;
-                warn(link)?;
-                change("alter", serde_json::to_value(body)?, "altered ")
+                set(link, "alter", serde_json::to_value(body)?, "altered ")
             }
             Self::Pause(link) => change("pause", named(link)?, "paused "),
             Self::Resume(link) => change("resume", named(link)?, "resumed "),
