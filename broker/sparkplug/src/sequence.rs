@@ -53,9 +53,14 @@ pub(crate) struct Sequence {
     pub(crate) clock_ms: Option<u64>,
 }
 
-/// Whether a step from `last` to `seq` is neither a swap of two messages nor a short loss around 0.
+/// Whether the numbers stand still or fall, other than by a short loss around 0.
+fn goes_back(last: u8, seq: u8) -> bool {
+    seq <= last && !(1..=SHORT_STEP_MAX).contains(&seq.wrapping_sub(last))
+}
+
+/// Whether the numbers go back past a missing 0, and further than a swap of two messages takes them.
 fn falls_far(last: u8, seq: u8) -> bool {
-    seq > 0 && last.saturating_sub(seq) > 1 && seq.wrapping_sub(last) > SHORT_STEP_MAX
+    goes_back(last, seq) && seq > 0 && last - seq > 1
 }
 
 impl Sequence {
@@ -132,7 +137,7 @@ impl Sequence {
         // Among devices that count for themselves, the numbers fall from one device to the next.
         let has_one_counter = seq == 1 || is_same_sender || self.is_shared;
         let is_restart = !self.is_erratic && has_one_counter && falls_far(last, seq);
-        self.is_erratic |= !is_restart && seq.wrapping_sub(last).cast_signed() <= 0;
+        self.is_erratic |= !is_restart && goes_back(last, seq);
         is_restart
     }
 }
@@ -152,6 +157,8 @@ pub struct Continuity {
     is_at_step: bool,
     replay: Replay,
     is_suspect: bool,
+    /// The timestamp of the message whose number the next one is compared with, if that message is suspect.
+    suspect_ms: Option<u64>,
     lacks_predecessor: bool,
 }
 
@@ -160,6 +167,9 @@ pub struct Continuity {
 pub enum Discontinuity {
     /// The numbers have begun anew, so the later messages do not belong to that birth either.
     Restart,
+    /// The numbers have fallen after a suspect message with this timestamp. That is a restart, unless
+    /// the suspect message is a repeat from a time of other aliases.
+    Fall { suspect_ms: u64 },
     /// The message is a repeat from before that birth.
     Repeat,
 }
@@ -229,7 +239,17 @@ impl Continuity {
         } else if topic.kind == Kind::Birth {
             sequence.clock_ms = timestamp.or(sequence.clock_ms);
         }
-        is_restart.then_some(Discontinuity::Restart)
+
+        let sign = match self.suspect_ms {
+            Some(suspect_ms) => Discontinuity::Fall { suspect_ms },
+            None => Discontinuity::Restart,
+        };
+        self.suspect_ms = if self.is_suspect && sequence.before_repeat.is_none() {
+            timestamp
+        } else {
+            None
+        };
+        is_restart.then_some(sign)
     }
 
     /// Returns the number of noted messages that differ in their number or timestamp.

@@ -262,6 +262,10 @@ impl BirthSearch<'_> {
             if numbers.repeats.contains(&record.offset) || !last.is_in_force(&reader, record) {
                 continue;
             }
+            let is_repeat = |sent_ms| former.is_foreign_at(record, Some(sent_ms)) == Some(true);
+            if !numbers.falls_before(record).all(is_repeat) {
+                continue;
+            }
             if may_hide_restart && record.offset > far_end && numbers.is_unchecked(record) {
                 births.is_partial = true;
                 continue;

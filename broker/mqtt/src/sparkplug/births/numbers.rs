@@ -43,6 +43,8 @@ pub(super) struct NumberCheck {
     pub(super) repeats: BTreeSet<i64>,
     /// The offsets at which an edge node's clock has stepped back, by the topic of the node's births.
     clock_steps: BTreeMap<String, BTreeSet<i64>>,
+    /// The timestamp of each [`Discontinuity::Fall`], by the topic of the edge node's births and the offset.
+    falls: BTreeMap<String, BTreeMap<i64, u64>>,
 }
 
 /// Returns the filter of all messages from the edge node of `topic`.
@@ -227,6 +229,17 @@ impl NumberCheck {
         })
     }
 
+    /// Returns the timestamp of each suspect message after which the numbers have fallen, between
+    /// `record` and the record's birth.
+    pub(super) fn falls_before(&self, record: &NamedRecord<'_>) -> impl Iterator<Item = u64> {
+        let offsets = record.born + 1..=record.offset;
+        self.falls
+            .get(&record.topic.node_birth())
+            .map(|falls| falls.range(offsets))
+            .unwrap_or_default()
+            .map(|(_, suspect_ms)| *suspect_ms)
+    }
+
     async fn follow_all(
         &mut self,
         reader: &mut SparkplugReader<'_>,
@@ -283,12 +296,16 @@ impl NumberCheck {
                 Some(Discontinuity::Repeat) => {
                     self.repeats.insert(offset);
                 }
-                None if topic.kind == Kind::Data && numbers.is_suspect() => {
-                    self.suspects.insert(offset);
+                Some(Discontinuity::Fall { suspect_ms }) => {
+                    let falls = self.falls.entry(topic.node_birth()).or_default();
+                    falls.insert(offset, suspect_ms);
                 }
                 None => {}
             }
 
+            if topic.kind == Kind::Data && numbers.is_suspect() {
+                self.suspects.insert(offset);
+            }
             if !numbers.is_presumed_live() {
                 self.unchecked.remove(&offset);
             }
