@@ -1,7 +1,7 @@
 //! Converts the properties of a message to the headers of a record, and back.
 
 use bytes::Bytes;
-use mainstem_record::Headers;
+use mainstem_record::{AGE_HEADER, Headers};
 
 use crate::{
     HeaderFormat, MessageProperties, RESERVED_PREFIX,
@@ -125,6 +125,17 @@ pub(super) fn read(
             dropped += 1;
         }
     }
+
+    // The expiry of a backdated record counts from its arrival, also in a Kafka link's copy.
+    if !is_mqtt
+        && let Some(expiry_s) = &mut properties.expiry_s
+        && let Some(age_ms) = headers
+            .last(AGE_HEADER.as_bytes())
+            .and_then(read_decimal::<u64>)
+    {
+        *expiry_s = expiry_s.saturating_add(u32::try_from(age_ms / 1000).unwrap_or(u32::MAX));
+    }
+
     (properties, dropped)
 }
 

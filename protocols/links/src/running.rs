@@ -282,8 +282,8 @@ impl Running {
     pub(crate) fn status(&self) -> Status {
         let unread = self.feeds.unread();
         let (pending, since_ms) = self.outbox.backlog(self.link.created_ms);
-        let now_ms = self.remote.env.wall_ms();
-        let age_ms = since_ms.map_or(0, |since| now_ms.saturating_sub(since).max(0));
+        let time = self.remote.env.timeline();
+        let age_ms = since_ms.map_or(0, |since| time.age_ms(since).max(0));
         let spec = &self.link.spec;
         let inbound = match Kind::of(spec) {
             _ if spec.inbound.is_empty() => Some(0),

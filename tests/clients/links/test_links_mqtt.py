@@ -77,6 +77,7 @@ def test_retained_messages_come_first_with_prefixes_and_properties(broker, cli, 
         assert (reading.topic, reading.qos, reading.content_type) == ("sites/7/up/t", 1, "text/plain")
         assert reading.correlation == b"\0" and 500 < reading.expiry <= 600 and reading.user[0] == ("unit", "C")
         assert abs(int(dict(reading.user)["origin-time-ms"]) - time.time() * 1000) < 100_000
+        assert "mainstem-age" not in dict(reading.user)
         (command,) = here.expect(1)
         assert (command.topic, command.response_topic) == ("plant/down/valve", "answers")
         wait_link(broker, "a", "counts", lambda link: (link["sent"], link["received"]) == (2, 1))

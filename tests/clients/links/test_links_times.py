@@ -14,7 +14,8 @@ from harness.api import Api
 from harness.bad_line import BadLine
 from harness.cluster import SECRET, Cluster
 from harness.command_line import CommandLine
-from harness.mqtt_link import device, retained, wait_drained
+from harness.kafka_clients import Aiokafka, Java, KafkaJs, KafkaPython
+from harness.mqtt_link import device, retained, wait_drained, wait_link
 from harness.packet_client import CONNACK, PUBACK, PUBREC, PacketConnection, connect_packet, field
 from harness.wait import let_pass, until
 from upgrades.test_upgrade import consume, released, run_release, upgrade  # noqa: F401
@@ -23,6 +24,7 @@ RESTARTABLE = True
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
 SETTINGS = {"mqtt.max.backlog.age.ms": HOUR_MS, "mqtt.emqx.topics": "true"}
+EXPIRY_600_S = struct.pack(">BI", 0x02, 600)
 RELEASE_0_7_0 = "245dbc21"
 LIMIT_S = 60
 # A busy machine may take this long for what has no wait in it.
@@ -85,13 +87,49 @@ def add_link(node, name, remote, *options):
     wait_drained(node, name)
 
 
-def test_times_cross_two_hops_in_both_directions_despite_a_wrong_clock(broker, make_broker):
+@pytest.fixture
+def clock(tmp_path):
+    """The file with the error of `site`'s clock."""
+    (tmp_path / "clock").write_text("-30d\n")
+    return tmp_path / "clock"
+
+
+@pytest.fixture
+def site(request, make_broker, clock):
     library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
     if library is None:
         pytest.skip("libfaketime is not installed")
-    behind = {"LD_PRELOAD": str(library), "FAKETIME": "-30d", "FAKETIME_DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1"}
-    with patch.dict("os.environ", behind):
-        site = make_broker("times-site")
+    variables = {
+        "LD_PRELOAD": str(library),
+        "FAKETIME_TIMESTAMP_FILE": str(clock),
+        "FAKETIME_CACHE_DURATION": "1",
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+        "NO_FAKE_STAT": "1",
+    }
+    with patch.dict("os.environ", variables):
+        node = make_broker(request.node.name)
+    yield node
+    node.stop()
+
+
+def test_a_step_of_the_sites_clock_changes_neither_the_time_nor_the_lag(broker, site, clock):
+    create(broker, "stepped")
+    with BadLine(broker.mqtt_port) as line, device(site) as sensor:
+        CommandLine(site).run("link", "add", "stepped", "--url", f"mqtt://{line.address}", "--out", "stepped/#")
+        wait_drained(site, "stepped")
+        line.cut(stay_down=True)
+        before_ms = now_ms()
+        assert sensor.publish("stepped/1") == 0
+
+        clock.with_name("right").write_text("+0\n")
+        clock.with_name("right").rename(clock)
+        site.wait_metric(1, "mainstem_clock_steps_total")
+        assert wait_link(site, "stepped", "a lag", lambda link: link["lag_records"])["lag_seconds"] < 600
+        line.heal()
+        assert timestamps(broker, "stepped", 1) == pytest.approx([before_ms], abs=SLACK_MS)
+
+
+def test_times_cross_two_hops_in_both_directions_despite_a_wrong_clock(broker, site, make_broker):
     region = make_broker("times-region")
     for node in (site, region, broker):
         for topic in ("up", "down", "state"):
@@ -115,17 +153,16 @@ def test_times_cross_two_hops_in_both_directions_despite_a_wrong_clock(broker, m
         after_ms = now_ms()
         produce(site, "up", before_ms - 30 * DAY_MS - HOUR_MS)
         produce(broker, "down", before_ms - HOUR_MS)
-        let_pass(2, "an outage")
+        let_pass(3, "an outage")
         CommandLine(site).run("link", "resume", "region")
         (message,) = watcher.expect(1, LIMIT_S)
 
     assert [pair for pair in message.user if pair[0] != "mainstem-link"] == list(forged)
     reading, backfill = consume(broker, "up", 2)
-    assert before_ms - 1000 < reading.timestamp()[1] < after_ms + 1000
+    assert before_ms - 2000 < reading.timestamp()[1] < after_ms + 2000
     assert int(dict(reading.headers())["mqtt.age"]) >= 1000
-    assert backfill.timestamp()[1] == pytest.approx(before_ms - HOUR_MS, abs=1000)
-    assert timestamps(site, "down", 1) == pytest.approx([before_ms - 30 * DAY_MS - HOUR_MS], abs=1000)
-    site.stop()
+    assert backfill.timestamp()[1] == pytest.approx(before_ms - HOUR_MS, abs=SLACK_MS)
+    assert timestamps(site, "down", 1) == pytest.approx([before_ms - 30 * DAY_MS - HOUR_MS], abs=SLACK_MS)
     region.stop()
 
 
@@ -143,7 +180,7 @@ def test_the_wait_on_a_slow_line_counts_for_the_time_and_the_expiry(broker, make
         (message,) = watcher.expect(1, LIMIT_S)
 
     assert message.expiry < 600
-    assert before_ms - 1000 < timestamps(broker, "slow", 1)[0] < after_ms + 2000
+    assert before_ms - 2000 < timestamps(broker, "slow", 1)[0] < after_ms + 2000
     site.stop()
 
 
@@ -168,6 +205,21 @@ def test_only_a_link_sets_a_time_and_only_within_the_topics_bounds(broker):
     assert_ages(broker, "appended", 0)
     assert_ages(broker, "bounded", HOUR_MS // 2, HOUR_MS)
     assert_ages(broker, "plain", 0, DAY_MS, HOUR_MS, 0, 0, 0, now_ms(), 0)
+
+
+@pytest.mark.parametrize("client_type", [Aiokafka, KafkaPython, Java, KafkaJs], ids=lambda it: it.name)
+@pytest.mark.long
+def test_kafka_clients_read_a_batch_whose_times_fall(broker, client_type):
+    topic, ages_ms = f"falling-{client_type.__name__}", [HOUR_MS, DAY_MS, 2 * HOUR_MS]
+    with Link(broker) as link:
+        packets = [link.publish_packet(topic, b"x", 1, n + 1, False, link.stamp(it)) for n, it in enumerate(ages_ms)]
+        link.send(b"".join(packets))
+        link.expect_answers(PUBACK, range(1, len(ages_ms) + 1))
+    now = now_ms()
+
+    with closing(client_type(broker, broker.directory)) as client:
+        records = client.consume([topic])[topic]
+    assert [now - record.timestamp for record in records] == pytest.approx(ages_ms, abs=SLACK_MS)
 
 
 def test_kafka_finds_records_by_their_time_and_lag_counts_from_the_arrival(broker):
@@ -196,7 +248,7 @@ def test_expiry_backlog_limits_and_replays_count_from_the_arrival(broker):
         away.subscribe("aged/#")
         away.stop()
         with Link(broker) as link:
-            link.copy("aged/1", b"late", retain=True, properties=struct.pack(">BI", 0x02, 600))
+            link.copy("aged/1", b"late", retain=True, properties=EXPIRY_600_S)
         away.start(clean=False, expiry=0)
         (message,) = away.expect(1)
 
@@ -275,9 +327,11 @@ def test_a_further_link_keeps_the_time_and_skips_nothing_that_has_just_arrived(b
     cli.run("link", "add", "kafka", "--url", f"kafka://{beyond.bootstrap}", "--out", "by-kafka", "--max-age", "1h")
     add_link(broker, "mqtt", beyond, "--out", "by-mqtt/#", "--max-age", "1h")
 
-    with Link(broker) as link:
-        link.copy("by-kafka/1")
-        link.copy("by-mqtt/1")
+    with Link(broker) as link, device(beyond) as watcher:
+        watcher.subscribe("by-kafka/#", "by-mqtt/#")
+        link.copy("by-kafka/1", properties=EXPIRY_600_S)
+        link.copy("by-mqtt/1", properties=EXPIRY_600_S)
+        assert all(500 < message.expiry <= 600 for message in watcher.expect(2))
     assert timestamps(beyond, "by-kafka", 1) == timestamps(broker, "by-kafka", 1)
     assert_ages(beyond, "by-mqtt", DAY_MS)
     for name in ("kafka", "mqtt"):

@@ -210,7 +210,7 @@ fn arrive_again(
 
     let mut publish = message.publish.clone();
     if let Some(expiry_s) = &mut publish.properties.expiry_s {
-        let waited_ms = link.remote.env.wall_ms().saturating_sub(message.arrived_ms);
+        let waited_ms = link.remote.env.timeline().age_ms(message.arrived_ms);
         let waited_s = u32::try_from(waited_ms.max(0) / 1000).unwrap_or(u32::MAX);
         *expiry_s = expiry_s.saturating_sub(waited_s);
         if *expiry_s == 0 {
