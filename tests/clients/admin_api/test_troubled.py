@@ -227,6 +227,7 @@ def test_silent_devices_are_listed_whichever_node_they_have_published_at(nodes, 
     line = nodes[3].cli("mqtt", "troubled", "--silent", "2s", "--search", "ET-ONCE").stdout
     assert re.fullmatch(r"client_id=quiet-once state=silent .* last published \d+ s ago.*\n", line)
     assert "\nlast_publish at=20" in nodes[3].cli("mqtt", "device", "quiet-once").stdout
+    assert "\nlast_publish at=-\n" in nodes[3].cli("mqtt", "device", "quiet-pings").stdout
     console = visit(nodes[0])
     console.open("/devices/show", id="quiet-once")
     console.log_in(ADMIN, nodes[0].admin_password)

@@ -159,7 +159,7 @@ fn lines(described: &Described) -> Vec<String> {
             .map(|totals| format!("counters {}", counters(totals))),
     );
     lines.extend(device.window.map(|size| format!("window messages={size}")));
-    if device.last_published_ms.is_some() {
+    if device.counters.is_some() || device.last_published_ms.is_some() {
         lines.push(format!(
             "last_publish at={}",
             time(device.last_published_ms)

@@ -19,7 +19,8 @@ type Device = Read<"/mqtt/device">;
 
 const PAYLOAD_BYTES_SHOWN = 256;
 
-function Connection({ device: { counters, window: inFlightMax, last_disconnect: last } }: { device: Device }) {
+function Connection({ device }: { device: Device }) {
+  const { counters, window: inFlightMax, last_disconnect: last, last_published_ms: publishedMs } = device;
   const shown = counters ?? last?.counters;
   const amount = (messages: number, bytes: number) => `${plural(messages, "message")}, ${size(bytes)}`;
   return (
@@ -27,6 +28,7 @@ function Connection({ device: { counters, window: inFlightMax, last_disconnect: 
       <div class="part columns">
         <Facts
           of={[
+            ["Last published", publishedMs === null ? "None on record" : dateTime(publishedMs)],
             ["Last disconnect", last ? `${dateTime(last.at_ms)}, at node ${last.node}` : "Unknown"],
             last && ["Reason", <Reason of={last.reason} />],
           ]}
