@@ -221,6 +221,19 @@ def test_the_preview_warns_and_counts_what_the_link_then_skips(broker):
             assert resent(remote) == ["reading"]
 
 
+def test_resent_records_keep_their_order_across_a_change_of_routes(broker):
+    with ScriptedRemote() as remote, linked(broker, "routed", "--url", remote.url, "--out", "routed/#"):
+        publish_all(broker, "routed/1", numbers(200)[:100])
+        CommandLine(broker).run("mqtt", "route", "add", "--filter", "routed/#", "--topic", "a-new-home", "--from-now")
+        publish_all(broker, "routed/1", numbers(200)[100:])
+        remote.wait_for("routed/1", "199")
+        wait_drained(broker, "routed")
+
+        assert rewind(broker, "routed")["records"] == 200
+        until(lambda: len(resent(remote)) == 200, "all is resent", LIMIT_S)
+        assert resent(remote) == numbers(200)
+
+
 def test_no_position_moves_forward_and_bad_requests_change_nothing(broker):
     api = Api(broker)
     with ScriptedRemote() as remote:
