@@ -181,6 +181,7 @@ fn golden_reads() {
         read(Isolation::ReadCommitted),
         ReadRequest::OffsetAt(PARTITION, TimestampMs(1)),
         ReadRequest::OpenTransactions(PARTITION),
+        ReadRequest::ArrivedSince(PARTITION, TimestampMs(1)),
     ] {
         golden.pin(
             "request",

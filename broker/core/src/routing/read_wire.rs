@@ -7,7 +7,7 @@
 //!                version, 2, the same for `read_committed`     -> version, answer
 //!                version, 3, partition, timestamp              -> version, answer
 //!                version, 4, partition                         -> version, committed end, open transactions
-//!                version, 8, partition, time of arrival        -> version, answer
+//!                version, 16, partition, time of arrival       -> version, answer
 //! FETCH stream   version, partition, from (a tail request)     -> version, partition, found, answer
 //! answer         ends, next, [stable end, aborted transactions,] records
 //! ```
@@ -18,7 +18,7 @@
 //! The fields in brackets belong to version 2, which is sent only if those fields carry
 //! information. Like question 2, that requires a transaction, and so feature level 2. Question 3 is
 //! asked for MQTT replays, which need that level too. Question 4 needs level 3, and each
-//! transaction in the answer is a producer id and a first offset. Question 8 needs level 8.
+//! transaction in the answer is a producer id and a first offset. Question 16 needs level 8.
 
 use bytes::{Bytes, BytesMut};
 use mainstem_log::{AbortedTransaction, Chunk, Ends};
@@ -80,7 +80,7 @@ layout! {
             as [partition, from, bytes_max],
         3 => OffsetAt(partition, at_least),
         4 => OpenTransactions(partition),
-        8 => ArrivedSince(partition, since),
+        16 => ArrivedSince(partition, since),
     }
     struct AbortedTransaction { producer_id, first_offset, last_offset }
 }

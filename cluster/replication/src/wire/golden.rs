@@ -277,7 +277,15 @@ fn golden_copy() {
             bytes_max: 3,
         },
     };
-    pin!(golden, CopyQuestion, [slice]);
+    let arrival = CopyQuestion {
+        partition: PARTITION,
+        segment: SEGMENT,
+        asked: Asked::Time {
+            from: Offset(1),
+            sought: Sought::ArrivedSince(TimestampMs(2)),
+        },
+    };
+    pin!(golden, CopyQuestion, [slice, arrival]);
     golden.check(env!("CARGO_MANIFEST_DIR"), "copy");
 
     // The limit of lists does not apply to aborted transactions.
