@@ -2,9 +2,9 @@
 //! does no I/O.
 //!
 //! ```text
-//! CONNECT   mainstem-link = 1           the client declares itself a link
-//! CONNACK   mainstem-link = 1           the server announces that it has this extension
-//! PUBLISH   mainstem-age  = AGE SENT    the stamp, in either direction
+//! CONNECT   mainstem-link = 1                the client declares itself a link
+//! CONNACK   mainstem-link = 1                the server announces that it has this extension
+//! PUBLISH   mainstem-age  = AGE SENT TRIP    the stamp, in either direction
 //! ```
 //!
 //! All three are user properties. A server announces itself only to a link, and messages are
@@ -17,6 +17,10 @@
 //! has waited in the connection's buffers, which `AGE` cannot include: a message is late by as much
 //! as it took longer than the fastest one. CONNECT and CONNACK have a stamp too, so that the first
 //! message has a predecessor.
+//!
+//! `TRIP` is the milliseconds that the sender's last acknowledgement took, and is 0 or absent if the
+//! sender does not measure that. It tells a standing queue from a pause of the sender's clock, which
+//! both make every message seem late.
 //!
 //! Once the server has rejected a link's publish, it answers the later ones to that topic with 0x97,
 //! until one has the DUP flag. So the link can send a topic's messages without waiting for each.
@@ -40,8 +44,8 @@ const STAMP: &[u8] = b"mainstem-age";
 const DRIFT_PARTS: i64 = 1000;
 /// The delay in transit from which a message is late.
 const LATE_MS: i64 = 1000;
-/// If all messages have been late for this long, the fastest crossing is forgotten. A sender whose
-/// virtual machine was paused would otherwise seem late for hours.
+/// If all messages have been later than their round trips allow for this long, the fastest crossing is
+/// forgotten. A sender whose virtual machine was paused would otherwise seem late for hours.
 const LATE_RUN_MS_MAX: i64 = 30_000;
 
 /// What the receiver has learned from a stamp.
@@ -58,13 +62,14 @@ pub struct Stamp {
 pub struct StampReader {
     /// The message that has crossed the connection fastest. `None` before the first stamp.
     fastest: Option<Crossing>,
-    /// The receipt of the first of the late messages that have arrived in a row, up to the last one.
+    /// The receipt of the first of the messages in a row, up to the last one, that were later than
+    /// their round trips allow.
     late_since_ms: Option<i64>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Crossing {
-    /// The receiver's uptime at the receipt.
+    /// The receiver's uptime from which the clocks' drift is allowed for.
     received_ms: i64,
     /// The time of receipt minus `SENT`: the difference of the clocks, plus the time in transit.
     offset_ms: i64,
@@ -84,8 +89,14 @@ pub fn has_handshake(block: &Properties) -> bool {
 }
 
 /// Returns the value of the stamp for a message that is sent now.
-pub fn stamp_of(message: &Message, uptime: Duration, time: &Timeline) -> String {
-    format!("{} {}", message.origin_age_ms(time), uptime.as_millis())
+pub fn stamp_of(
+    message: &Message,
+    uptime: Duration,
+    round_trip: Duration,
+    time: &Timeline,
+) -> String {
+    let age_ms = message.origin_age_ms(time);
+    format!("{age_ms} {} {}", uptime.as_millis(), round_trip.as_millis())
 }
 
 /// Returns a message's properties with `stamp` behind them. A message that has the most user
@@ -147,9 +158,10 @@ impl StampReader {
         let mut words = str::from_utf8(value).ok()?.split(' ');
         let age_ms: u64 = words.next()?.parse().ok()?;
         let sent_ms: i64 = words.next()?.parse().ok()?;
+        let trip_ms: Option<u32> = words.next().and_then(|word| word.parse().ok());
 
         let received_ms = i64::try_from(uptime.as_millis()).ok()?;
-        let delay_ms = self.delay_ms(sent_ms, received_ms);
+        let delay_ms = self.delay_ms(sent_ms, received_ms, trip_ms.unwrap_or(0).into());
         Some(Stamp {
             origin_ms: wall_ms
                 .saturating_sub_unsigned(age_ms)
@@ -159,17 +171,20 @@ impl StampReader {
     }
 
     /// Returns how much longer a message has been in transit than the fastest one.
-    fn delay_ms(&mut self, sent_ms: i64, received_ms: i64) -> i64 {
+    fn delay_ms(&mut self, sent_ms: i64, received_ms: i64, trip_ms: i64) -> i64 {
         let offset_ms = received_ms.saturating_sub(sent_ms);
         let late_since_ms = self.late_since_ms.take().unwrap_or(received_ms);
 
-        if let Some(fastest) = self.fastest
+        if let Some(fastest) = &mut self.fastest
             && received_ms - late_since_ms < LATE_RUN_MS_MAX
         {
             let drift_ms = (received_ms - fastest.received_ms) / DRIFT_PARTS;
             let delay_ms = offset_ms.saturating_sub(fastest.offset_ms.saturating_add(drift_ms));
-            if delay_ms >= LATE_MS {
+            if delay_ms >= LATE_MS + trip_ms {
                 self.late_since_ms = Some(late_since_ms);
+            } else if delay_ms >= LATE_MS {
+                // A queue can stand for hours, and the allowance for drift would then hide it.
+                fastest.received_ms = received_ms;
             }
             if delay_ms > 0 {
                 return delay_ms;
@@ -239,6 +254,16 @@ mod tests {
         assert_eq!(age_ms(&mut reader, "0 1000", 21_000), Some(19_979));
         assert_eq!(age_ms(&mut reader, "0 31000", 51_000), Some(0));
         assert_eq!(age_ms(&mut reader, "0 32000", 52_000), Some(0));
+    }
+
+    #[test]
+    fn a_queue_counts_for_as_long_as_the_round_trips_show_it() {
+        let mut reader = StampReader::default();
+        assert_eq!(age_ms(&mut reader, "0 0", 0), Some(0));
+        for sent_ms in (0..3_600_000).step_by(10_000) {
+            let age_ms = age_ms(&mut reader, &format!("0 {sent_ms} 5100"), sent_ms + 5000);
+            assert!(matches!(age_ms, Some(4990..=5000)), "{age_ms:?}");
+        }
     }
 
     #[test]

@@ -184,6 +184,22 @@ def test_the_wait_on_a_slow_line_counts_for_the_time_and_the_expiry(broker, make
     site.stop()
 
 
+@pytest.mark.long
+def test_a_queue_that_stands_for_over_30_seconds_misdates_nothing(broker, make_broker):
+    site, count = make_broker("times-queue"), 40
+    for node in (site, broker):
+        create(node, "queued")
+    with BadLine(broker.mqtt_port) as line, device(site) as sensor:
+        CommandLine(site).run("link", "add", "queue", "--url", f"mqtt://{line.address}", "--out", "queued/#")
+        wait_drained(site, "queue")
+        line.delay_s = 4
+        for _ in range(count):
+            assert sensor.publish("queued/1") == 0
+            let_pass(1, "the sensor's interval")
+        assert timestamps(broker, "queued", count) == pytest.approx(timestamps(site, "queued", count), abs=2000)
+    site.stop()
+
+
 def test_only_a_link_sets_a_time_and_only_within_the_topics_bounds(broker):
     create(broker, "plain")
     create(broker, "appended", {"message.timestamp.type": "LogAppendTime"})

@@ -1,6 +1,8 @@
 //! Encodes a message of the log as a PUBLISH, with the remote's topic, the link's properties and an
 //! alias.
 
+use std::time::Duration;
+
 use bytes::{Bytes, BytesMut};
 use mainstem_broker::{Message, USER_PROPERTIES_MAX};
 use mainstem_broker_mapping::{
@@ -56,6 +58,8 @@ pub(super) struct Encoder<'a> {
     adds_time: bool,
     marks_resent: bool,
     pub(super) aliases: Aliases,
+    /// The time that the answer to the last answered PUBLISH took.
+    pub(super) round_trip: Duration,
 }
 
 impl<'a> Encoder<'a> {
@@ -70,6 +74,7 @@ impl<'a> Encoder<'a> {
             adds_time: !drops(ORIGIN_TIME),
             marks_resent: spec::marks_resent(&link.remote.spec),
             aliases: Aliases::new(terms.aliases_max),
+            round_trip: Duration::ZERO,
         }
     }
 
@@ -190,7 +195,8 @@ impl<'a> Encoder<'a> {
 
         let mut properties = block.finish();
         if self.terms.is_mainstem {
-            let stamp = link::stamp_of(message, self.link.remote.env.uptime(), time);
+            let uptime = self.link.remote.env.uptime();
+            let stamp = link::stamp_of(message, uptime, self.round_trip, time);
             properties = link::stamped(&properties, &stamp);
         }
         Ok(properties.raw().clone())

@@ -397,6 +397,10 @@ impl<'a> Outbound<'a> {
             return Ok(());
         };
 
+        if kind != AckKind::PubComp {
+            self.encoder.round_trip = now.saturating_sub(flight.sample.sent_at);
+        }
+
         let is_accepted = !ack.reason.is_error();
         self.has_rejection |= !is_accepted;
         if is_accepted && let Some(definition) = flight.alias {

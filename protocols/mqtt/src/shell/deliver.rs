@@ -2,6 +2,8 @@
 //!
 //! The receivers of a message share its encoded properties, and a large payload.
 
+use std::time::Duration;
+
 use mainstem_broker::{Delivery, MountPoint, has_control_character};
 use mainstem_env::Env;
 
@@ -69,7 +71,7 @@ pub(crate) fn write(
         own_properties = mount::own_properties(mount_point, message);
     }
     if is_link {
-        let stamp = link::stamp_of(message, env.uptime(), &env.timeline());
+        let stamp = link::stamp_of(message, env.uptime(), Duration::ZERO, &env.timeline());
         let plain = own_properties.unwrap_or_else(|| convert::properties_down(&message.properties));
         own_properties = Some(link::stamped(&plain, &stamp));
     }
