@@ -23,8 +23,6 @@ use super::{
 
 /// The number of users in a page if the query has no `limit`.
 const USERS_PAGE_DEFAULT: usize = 1000;
-/// The number of users that a search reads at once.
-const SEARCH_STEP: usize = 1000;
 
 /// The parameters of `/users`.
 #[derive(Deserialize)]
@@ -55,7 +53,10 @@ pub(super) async fn list(call: Call) -> Reply {
     let other_logins = Some(other_logins(&call.admin().node()?.config));
     let page = move || {
         let prefix = prefix.unwrap_or_default();
-        let mut users = find(&security, &prefix, &search, after, limit + 1);
+        let is_wanted = |name: &str| name.starts_with(&prefix) && search.finds(name);
+        let mut users = security
+            .users()
+            .list_where(after.as_deref(), limit + 1, &is_wanted);
         let has_more = users.len() > limit;
         users.truncate(limit);
         let next = match users.last() {
@@ -95,51 +96,6 @@ pub(super) fn other_logins(config: &Config) -> Vec<String> {
         .into_iter()
         .filter(|(_, is_configured)| *is_configured);
     configured.map(|(kind, _)| kind.to_owned()).collect()
-}
-
-/// Like [`starting_with`], but only for the names that `search` finds. The result may exceed `limit`.
-fn find(
-    security: &Security,
-    prefix: &str,
-    search: &NameSearch,
-    mut after: Option<String>,
-    limit: usize,
-) -> Vec<UserInfo> {
-    let mut found = Vec::new();
-    while found.len() < limit {
-        let users = starting_with(security, prefix, after, SEARCH_STEP);
-        let Some(last) = users.last() else {
-            break;
-        };
-
-        after = Some(last.name.clone());
-        found.extend(users.into_iter().filter(|user| search.finds(&user.name)));
-    }
-    found
-}
-
-/// Like [`mainstem_broker::security::Users::list`], but only for names that start with `prefix`.
-pub(super) fn starting_with(
-    security: &Security,
-    prefix: &str,
-    after: Option<String>,
-    limit: usize,
-) -> Vec<UserInfo> {
-    let after = after.filter(|after| after.as_str() >= prefix);
-    let exact = if after.is_none() {
-        security.users().get(prefix)
-    } else {
-        None
-    };
-    let longer = security
-        .users()
-        .list(Some(after.as_deref().unwrap_or(prefix)), limit);
-
-    exact
-        .into_iter()
-        .chain(longer)
-        .take_while(|user| user.name.starts_with(prefix))
-        .collect()
 }
 
 pub(super) async fn add(mut call: Call) -> Reply {

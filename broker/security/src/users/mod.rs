@@ -153,10 +153,20 @@ impl Users {
     /// At most `limit` users whose names sort after `after`, by name. Each call passes over all
     /// users, so ask for large pages.
     pub fn list(&self, after: Option<&str>, limit: usize) -> Vec<UserInfo> {
+        self.list_where(after, limit, &|_| true)
+    }
+
+    /// Like [`Self::list`], for only the names that pass `is_wanted`.
+    pub fn list_where(
+        &self,
+        after: Option<&str>,
+        limit: usize,
+        is_wanted: &dyn Fn(&str) -> bool,
+    ) -> Vec<UserInfo> {
         self.0
             .local
             .table
-            .page(after, limit)
+            .page(after, limit, is_wanted)
             .into_iter()
             .map(|(name, record)| UserInfo::of(name, record))
             .collect()

@@ -215,8 +215,14 @@ impl Table {
         }
     }
 
-    /// The first `limit` users whose names sort after `after`, in one pass over the table.
-    pub(super) fn page(&self, after: Option<&str>, limit: usize) -> Vec<(String, Record)> {
+    /// The first `limit` users whose names sort after `after` and pass `is_wanted`, in one pass over
+    /// the table.
+    pub(super) fn page(
+        &self,
+        after: Option<&str>,
+        limit: usize,
+        is_wanted: &dyn Fn(&str) -> bool,
+    ) -> Vec<(String, Record)> {
         let mut first: BinaryHeap<(Vec<u8>, Vec<u8>)> = BinaryHeap::new();
         for shard in &self.shards {
             for entry in &shard.read().entries {
@@ -226,6 +232,7 @@ impl Table {
                 if is_after
                     && (first.len() < limit || first.peek().is_some_and(precedes))
                     && entry.is_user()
+                    && str::from_utf8(name).is_ok_and(is_wanted)
                 {
                     first.push((name.to_vec(), entry.value().to_vec()));
                 }
@@ -408,7 +415,7 @@ mod tests {
         table.apply("b", Offset(1), Some(&value(None, &[])));
         assert!(table.apply("a", Offset(2), Some(&removed::encode(&roles))));
         assert!(table.get("a").is_none() && table.id_of("a").is_none());
-        assert_eq!(table.page(None, 1)[0].0, "b");
+        assert_eq!(table.page(None, 1, &|_| true)[0].0, "b");
         assert_eq!(table.roles("a", None).former, roles);
         assert!(table.roles("a", None).held.is_empty());
 
@@ -494,7 +501,7 @@ mod tests {
             }
             let mut listed: Vec<(String, Vec<String>)> = Vec::new();
             loop {
-                let page = table.page(listed.last().map(|(name, _)| name.as_str()), limit);
+                let page = table.page(listed.last().map(|(name, _)| name.as_str()), limit, &|_| true);
                 let is_last = page.len() < limit;
                 listed.extend(page.into_iter().map(|(name, record)| (name, record.roles)));
                 if is_last {
@@ -502,7 +509,7 @@ mod tests {
                 }
             }
             prop_assert_eq!(listed, model.into_iter().collect::<Vec<_>>());
-            prop_assert!(table.page(None, 0).is_empty());
+            prop_assert!(table.page(None, 0, &|_| true).is_empty());
         }
     }
 }
