@@ -18,12 +18,12 @@ pub use super::numbers::{Figure, Numbers};
 pub use super::records::Condition;
 pub use super::schemas::api::*;
 pub use super::search::{
-    ConditionReport, Decoded, Encoding, FIELDS_MAX, Grouping, Search, SearchPage, Summary,
+    ConditionReport, Decoded, Encoding, FIELDS_MAX, Grouping, Parts, Search, SearchPage, Summary,
 };
 pub use super::setup::{DeclareTopic, NodeDefaults, StoredLink, StoredSetup, StoredTopic};
 pub use crate::backup::{BackupState, Backups};
 
-/// The maximum number of records in a page.
+/// The maximum number of records in a page, unless the read names [`Parts`].
 pub const RECORDS_PAGE_MAX: usize = 1_000;
 /// The maximum number of records that one [`Produce`] request of the admin API may append.
 pub const PRODUCE_RECORDS_MAX: usize = 10_000;
@@ -112,6 +112,14 @@ pub struct ConfigOverride {
     pub node: i32,
     /// The value, with a unit if one fits.
     pub display: String,
+}
+
+impl ConfigOverride {
+    /// Says that the default of the config `name` does not apply to the node.
+    pub fn note(&self, name: &str) -> String {
+        let Self { node, display } = self;
+        format!("node {node} keeps its own {name} of {display}")
+    }
 }
 
 /// A request to create a topic. Absent fields get the broker's defaults.
@@ -247,7 +255,8 @@ pub struct ReadRecords {
     /// The cursor at which a forward read of records ends, which is the `tail` of an earlier page.
     /// `None` reads to the current end.
     pub until: Option<String>,
-    /// The maximum number of records in the requested page, from 1 to [`RECORDS_PAGE_MAX`].
+    /// The maximum number of records in the requested page, from 1 to [`RECORDS_PAGE_MAX`]. With
+    /// [`Search::parts`], any positive number.
     pub limit: usize,
     /// The size in bytes at which each returned record's key, value and headers are truncated.
     pub bytes_max: usize,

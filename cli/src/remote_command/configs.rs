@@ -65,17 +65,7 @@ fn line(config: &Config) -> String {
     let name = escape::value(&config.name);
     let source = escape::value(&config.source);
     let value = optional(config.display.as_deref().or(config.value.as_deref()));
-    let line = format!("config={name} value={value} source={source}");
-    if config.overrides.is_empty() {
-        return line;
-    }
-
-    let overrides: Vec<_> = config
-        .overrides
-        .iter()
-        .map(|own| format!("{}:{}", own.node, own.display))
-        .collect();
-    format!("{line} overrides={}", escape::value(&overrides.join(",")))
+    format!("config={name} value={value} source={source}")
 }
 
 /// Gives a terminal the units of a group's configs. Each config has the unit of the broker config
@@ -192,6 +182,12 @@ impl EditArguments {
             return Err(hints::for_keys(error, [key], &known));
         }
         configs.retain(|config| self.set.is_empty() || self.set.contains(&config.name));
+
+        for config in &configs {
+            for own in &config.overrides {
+                output::warn(&own.note(&config.name));
+            }
+        }
         output::show(options, &configs, |all| all.iter().map(line).collect())
     }
 }

@@ -75,6 +75,7 @@ def test_a_nodes_own_config_comes_before_the_default_of_all(broker, cli):
     cli.run("cluster", "config", "--node", 1, "log.roll.ms=3d")
     assert value_at(broker, BROKER, "1", "log.roll.ms") == "259200000"
     assert "config=log.roll.ms value=2d source=cluster\n" in cli.text("cluster", "config")
+    assert "node 1 keeps its own log.roll.ms of 3d" in cli.error("cluster", "config", "log.roll.ms", code=0)
     inherited = cli.text("cluster", "config", "--node", 1, "--unset", "log.roll.ms")
     assert inherited == "config=log.roll.ms value=2d source=cluster\n"
     cli.run("cluster", "config", "--unset", "log.roll.ms")

@@ -284,9 +284,8 @@ impl Operator {
                 let names: Vec<_> = edit.values.keys().cloned().collect();
                 let mut altered = Box::pin(self.edit_configs(resource, edit)).await?;
                 for name in names {
-                    for ConfigOverride { node, display } in self.overrides(&name) {
-                        let note = format!("node {node} keeps its own {name} of {display}");
-                        altered.notes.push(note);
+                    for own in self.overrides(&name) {
+                        altered.notes.push(own.note(&name));
                     }
                 }
                 altered
