@@ -23,6 +23,9 @@ use super::{
     origin, output,
 };
 
+/// The error of a node of release 0.7.0 for a reset that names its offsets.
+const UNKNOWN_PREVIEWED: &str = "unknown field `previewed`";
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupAction {
     /// List the consumer groups and share groups of all nodes, with their state and lag.
@@ -106,11 +109,7 @@ fn line(group: &Group) -> String {
 fn row(group: &Group, protocol: Option<&str>) -> String {
     let is_partial = group.lag.is_some() && group.uncommitted_partitions.is_some();
     let mark = if is_partial { "+" } else { "" };
-    let trend = if group.lost > 0 {
-        "lost-records"
-    } else {
-        lag_time::trend(group.lag_time)
-    };
+    let trend = lag_time::trend(group.lag_time, group.lost);
     format!(
         "group={} state={} members={} lag={}{mark} lag_time={} trend={trend} last_commit={} type={} \
          protocol_type={} coordinator={}",
@@ -176,7 +175,8 @@ fn describe(id: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandEr
     if description.group.lost > 0 {
         let records = output::counted(description.group.lost.unsigned_abs(), "record");
         output::warn(&format!(
-            "the group has lost up to {records} that it had not read before the deletion"
+            "the group may have lost up to {records}: that many offsets were deleted unread, \
+             including any transaction markers"
         ));
     }
     output::show(options, &description, |description| {
@@ -241,6 +241,29 @@ fn confirm_moves(planned: &GroupReset) -> Result<(), CommandError> {
     ))
 }
 
+/// Commits the offsets that the person has confirmed, and so skips no record that has arrived since.
+fn reset_as_planned(
+    client: &Client,
+    mut reset: ResetGroup,
+    planned: GroupReset,
+) -> Result<GroupReset, CommandError> {
+    reset.previewed = Some(planned.offsets);
+    match client.post("/api/v1/groups/reset", &reset) {
+        Err(CommandError::Rejected { reason, .. }) if reason.contains(UNKNOWN_PREVIEWED) => {}
+        outcome => return outcome,
+    }
+
+    // An older node cannot be told the offsets, so they must not have moved.
+    let confirmed = serde_json::to_value(reset.previewed.take())?;
+    if serde_json::to_value(try_reset(client, &reset)?.offsets)? != confirmed {
+        return Err(CommandError::rejected(
+            "the offsets have moved since the question, so nothing was reset; give --to an offset \
+             or a time, or upgrade the node",
+        ));
+    }
+    client.post("/api/v1/groups/reset", &reset)
+}
+
 /// Warns if the reset would create the group, which may be a typing mistake. If `asks` is set, a
 /// terminal user must confirm.
 fn announce_creation(client: &Client, reset: &ResetGroup, asks: bool) -> Result<(), CommandError> {
@@ -297,7 +320,7 @@ impl Action for GroupAction {
             Self::Config(arguments) => arguments.run(options),
             Self::Describe { group } => describe(group, options),
             Self::Reset(arguments) => {
-                let mut body = ResetGroup {
+                let body = ResetGroup {
                     id: arguments.group.clone(),
                     topic: arguments.topic.clone(),
                     partition: arguments.partition,
@@ -310,13 +333,13 @@ impl Action for GroupAction {
                 if body.topic.is_some() {
                     announce_creation(&client, &body, asks)?;
                 }
-                if asks {
+                let reset = if asks {
                     let planned = try_reset(&client, &body)?;
                     confirm_moves(&planned)?;
-                    // Records that arrive while the person answers must not be skipped.
-                    body.previewed = Some(planned.offsets);
-                }
-                let reset = client.post("/api/v1/groups/reset", &body)?;
+                    reset_as_planned(&client, body, planned)?
+                } else {
+                    client.post("/api/v1/groups/reset", &body)?
+                };
                 output::show(options, &reset, reset_lines)
             }
         }

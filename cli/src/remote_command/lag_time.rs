@@ -18,7 +18,12 @@ pub(super) fn readable(lag: Option<LagTime>) -> String {
     }
 }
 
-pub(super) fn trend(lag: Option<LagTime>) -> &'static str {
+/// Names the trend, unless the group has `lost` offsets to a deletion, which shortens the lag too.
+pub(super) fn trend(lag: Option<LagTime>, lost: i64) -> &'static str {
+    if lost > 0 {
+        return "may-have-lost";
+    }
+
     match lag.and_then(|lag| lag.trend) {
         None => "-",
         Some(LagTrend::Growing) => "growing",

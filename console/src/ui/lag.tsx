@@ -1,7 +1,7 @@
 // The lag time of a consumer group, a share group or a shared subscription.
 
 import type { Group } from "../api/types";
-import { duration } from "../lib/format";
+import { count, duration } from "../lib/format";
 import { Badge } from "./notices";
 import { Text } from "./text";
 
@@ -17,7 +17,18 @@ export function BehindBy({ of: lag }: Props) {
   return <span title={PARTIAL}>{lag.seconds > 0 ? `${duration(lag.seconds)}+` : "Unknown"}</span>;
 }
 
-export function Trend({ of: lag }: Props) {
+const LOST = "Offsets were deleted before the group had read them. Not every offset holds a record for the group.";
+
+/** A deletion of unread records shortens the lag too, so it takes the place of the trend. */
+export function Trend({ of: { lag_time: lag, lost } }: { of: Pick<Group, "lag_time" | "lost"> }) {
+  if (lost > 0) {
+    return (
+      <span title={LOST}>
+        <Badge tone="bad">May have lost {count(lost)}</Badge>
+      </span>
+    );
+  }
+
   if (!lag?.trend) return <Text of={null} />;
   if (lag.trend === "steady") return <Badge tone="plain">Steady</Badge>;
   return lag.trend === "growing" ? <Badge tone="warn">Growing</Badge> : <Badge tone="good">Shrinking</Badge>;

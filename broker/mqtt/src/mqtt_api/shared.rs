@@ -17,5 +17,9 @@ pub struct SharedSubscription {
     pub offline_members: Option<usize>,
     /// The messages that are unsent or unacknowledged.
     pub waiting: MessageCount,
+    /// The number of offsets that were deleted before the group had finished them. Not every offset
+    /// need have held a matching message. Unless it is 0, the lag time has no trend.
+    #[serde(default)]
+    pub lost: i64,
     pub lag_time: LagTime,
 }

@@ -21,7 +21,7 @@ pub(super) fn line(shared: &SharedSubscription) -> String {
     format!(
         "filter={} {backlog} trend={} online={} offline={} coordinator={}",
         escape::value(&shared.filter),
-        lag_time::trend(Some(lag)),
+        lag_time::trend(Some(lag), shared.lost),
         number(shared.online_members),
         number(shared.offline_members),
         number(shared.node),

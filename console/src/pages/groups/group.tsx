@@ -4,14 +4,14 @@ import type { Group, Item } from "../../api/types";
 import { ago, count, NONE, plural } from "../../lib/format";
 import { link, type Place } from "../../lib/router";
 import { ConfigTable } from "../../ui/configs";
-import { BehindBy } from "../../ui/lag";
+import { BehindBy, Trend } from "../../ui/lag";
 import { Card, Facts, Figures, Heading } from "../../ui/layout";
 import { Empty, Failure, Loading, Notice } from "../../ui/notices";
 import { type Column, Listing } from "../../ui/table";
 import { Code, Text } from "../../ui/text";
 import { TopicLink } from "../topics/list";
 import { DeleteGroup, DeleteOffsets } from "./delete";
-import { GroupState, GroupTrend, Lag } from "./list";
+import { GroupState, Lag } from "./list";
 import { Reset } from "./reset";
 
 function Offsets({ id, isShare }: { id: string; isShare: boolean }) {
@@ -111,15 +111,15 @@ export function GroupPage({ query }: Place) {
               ["State", <GroupState group={group} />],
               ["Lag", count(group.lag)],
               ["Behind by", <BehindBy of={group.lag_time} />],
-              ["Trend", <GroupTrend group={group} />],
+              ["Trend", <Trend of={group} />],
               ["Last commit", group.last_commit_ms === null ? NONE : ago(group.last_commit_ms)],
               ["Members", count(group.members)],
             ]}
           />
           {group.lost > 0 && (
             <Notice tone="warn">
-              The group has lost up to {plural(group.lost, "record")} that it had not read before the deletion. The lag
-              counts only what is still stored.
+              The group may have lost up to {plural(group.lost, "record")}: that many offsets were deleted unread,
+              including any transaction markers. The lag counts only what is still stored.
             </Notice>
           )}
           {!!group.uncommitted_partitions && (

@@ -16,11 +16,6 @@ export function GroupState({ group: { state } }: { group: Group }) {
   return <Badge tone={state === "Stable" ? "good" : state === "Empty" ? "plain" : "warn"}>{state}</Badge>;
 }
 
-/** A deletion of unread records shortens the lag too, so it takes the place of the trend. */
-export function GroupTrend({ group }: { group: Group }) {
-  return group.lost > 0 ? <Badge tone="bad">Lost records</Badge> : <Trend of={group.lag_time} />;
-}
-
 /** The bar compares a row with the others of its page. */
 export function Lag({
   lag,
@@ -84,7 +79,7 @@ export function Groups({ query }: Place) {
               "number",
             ],
             ["Behind by", (group) => <BehindBy of={group.lag_time} />, "number"],
-            ["Trend", (group) => <GroupTrend group={group} />],
+            ["Trend", (group) => <Trend of={group} />],
           ]}
         />
       </Card>

@@ -27,7 +27,7 @@ const SHARED_COLUMNS: Column<Shared>[] = [
   ["Members offline", (shared) => count(shared.offline_members), "number"],
   ["Waiting", ({ waiting }) => atLeast(waiting.messages, waiting.complete), "number"],
   ["Behind by", (shared) => <BehindBy of={shared.lag_time} />, "number"],
-  ["Trend", (shared) => <Trend of={shared.lag_time} />],
+  ["Trend", (shared) => <Trend of={shared} />],
   ["Messages", messages, "action"],
 ];
 

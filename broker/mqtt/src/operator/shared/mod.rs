@@ -50,6 +50,7 @@ fn unmeasured(filter: String) -> SharedSubscription {
             messages: 0,
             complete: false,
         },
+        lost: 0,
         lag_time: LagTime::UNKNOWN,
     }
 }
@@ -171,6 +172,7 @@ impl MqttAdmin {
         let reader = UnfinishedReader::new(&self.0.sessions, name, &position);
 
         let mut bytes_left = COUNT_BYTES_MAX;
+        let mut lost = 0;
         let mut lag_time = LagTime::ZERO;
         let mut waiting = MessageCount {
             messages: 0,
@@ -182,6 +184,7 @@ impl MqttAdmin {
                 lag_time.complete = false;
                 continue;
             };
+            lost += reader.lost(&progress, inputs).await;
 
             if core.env.now() >= count_until {
                 bytes_left = 0;
@@ -193,13 +196,20 @@ impl MqttAdmin {
             lag_time = lag_time.longest(found.lag_time(&core.env.timeline()));
         }
 
+        // A deletion shortens the lag time too, although the group has not caught up.
+        let baseline = if lost > 0 {
+            None
+        } else {
+            sampler.baseline(name)
+        };
         Some(SharedSubscription {
             filter: filter.to_owned(),
             node: Some(core.node_id().0),
             online_members: Some(position.online),
             offline_members: Some(sampler.coordinator.offline_members(name)),
             waiting,
-            lag_time: lag_time.with_trend(sampler.baseline(name)),
+            lost,
+            lag_time: lag_time.with_trend(baseline),
         })
     }
 }

@@ -128,6 +128,21 @@ impl<'a> UnfinishedReader<'a> {
         Some(next_unfinished(progress, ends.log_start)..end)
     }
 
+    /// Counts the offsets that were deleted before the group had finished them.
+    pub(super) async fn lost(&self, progress: &Progress, inputs: &mut CountInputs) -> i64 {
+        let id = progress.partition;
+        let Some(ends) = inputs.ends(self.admin, id).await else {
+            return 0;
+        };
+
+        let pending = progress
+            .pending
+            .partition_point(|offset| *offset < ends.log_start);
+        let unsent = progress.next.min(ends.log_start)..ends.log_start;
+        let unsent = self.admin.core.image().count_offsets(id, unsent);
+        unsent.saturating_add(i64::try_from(pending).unwrap_or(i64::MAX))
+    }
+
     /// Finds the first unfinished message in `range`, and counts further ones until `count_bytes`
     /// of the log are read.
     pub(super) async fn read(
