@@ -117,7 +117,7 @@ impl Slip {
         }
     }
 
-    fn explanation(&self) -> String {
+    pub(super) fn explanation(&self) -> String {
         let (what, name) = match self {
             Self::User(name) => ("user name", name),
             Self::ClientId(id) => ("client id", id),

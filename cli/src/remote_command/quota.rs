@@ -3,11 +3,16 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use mainstem_admin_api::api::{self, Entity, EntityQuotas, RemoveQuotas};
+use mainstem_admin_api::{
+    api::{self, Entity, EntityQuotas, RemoveQuotas},
+    warnings::PlannedChange,
+};
 use mainstem_broker::security::{EntityName, QuotaEntity, QuotaKey};
 use mainstem_process::escape;
 
-use super::{Action, CommandError, client::Client, options::ConnectionOptions, output, spelling};
+use super::{
+    Action, CommandError, client::Client, options::ConnectionOptions, output, spelling, warnings,
+};
 
 /// The name of the default entity, as Kafka's tools print it.
 pub(super) const DEFAULT_NAME: &str = "<default>";
@@ -106,6 +111,8 @@ impl Action for QuotaAction {
         let client = Client::new(options)?;
         let changed: EntityQuotas = match self {
             Self::Set { entity, quotas } => {
+                warnings::show(&client, &PlannedChange::SetQuota(entity.entity()))?;
+
                 let entity = entity.entity();
                 let quotas = quotas.iter().copied().collect();
                 client.post("/quotas/set", &EntityQuotas { entity, quotas })?

@@ -183,6 +183,13 @@ def test_records_stay_and_a_rejected_file_changes_nothing(broker, write):
     assert cli.text("topic", "consume", "orders") == "kept\n"
 
 
+def test_a_stray_blank_in_a_filter_gets_a_warning(broker, write):
+    route = '[[routes]]\nfilter = " z/#"\ntopic = "zones"\n'
+    link = f'[links.up]\nurl = "mqtt://127.0.0.1:{free_ports(1)[0]}"\nout = ["sensors/+/n "]\n'
+    warnings = CommandLine(broker).error("diff", write(f"version = 1\n{route}{link}"), code=3)
+    assert '" z/#" has a blank' in warnings and '"sensors/+/n " has a blank' in warnings
+
+
 def test_an_edited_schema_file_adds_a_version(broker, write):
     cli = CommandLine(broker)
     text = 'version = 1\n[topics.edited]\n[schemas.edited]\nfile = "s.json"\n'

@@ -180,6 +180,15 @@ def test_a_filter_with_a_stray_blank_or_comma_gets_a_question(console, broker):
     assert Api(broker).get("/links") == []
 
 
+def test_a_quota_that_would_limit_nobody_gets_a_question(console, broker):
+    console.open("/quotas")
+    console.press("Set quota")
+    for name, warning in (("*", "* is no wildcard"), ("User:ann", "begins with User:"), ("ann ", "with a blank")):
+        console.submit("Set", {"User": name, "Limit": "5"})
+        expect_warning(console, warning)
+    assert Api(broker).get("/quotas") == []
+
+
 def test_a_command_keeps_its_text_when_its_device_goes(console, devices):
     device = devices("fleeting").start()
     device.subscribe("set/fleeting")

@@ -7,13 +7,12 @@ use mainstem_broker::security::{
 };
 use mainstem_process::escape;
 
-use super::similar::did_you_mean;
+use super::{filters::has_stray_blank, similar::did_you_mean};
 use crate::{
     acls::{by_principal, parse},
     api::Rules,
     call::Call,
     reply::Rejection,
-    users::starting_with,
 };
 
 /// The number of stored users that one look-up for a similar name reads.
@@ -75,7 +74,12 @@ fn similar_user(security: &Security, name: &str) -> Option<String> {
     let half: String = name.chars().take(name.chars().count() / 2).collect();
     let candidates: BTreeSet<_> = ["", half.as_str()]
         .into_iter()
-        .flat_map(|prefix| starting_with(security, prefix, None, CANDIDATES_MAX))
+        .flat_map(|prefix| {
+            let is_wanted = |name: &str| name.starts_with(prefix);
+            security
+                .users()
+                .list_where(None, CANDIDATES_MAX, &is_wanted)
+        })
         .map(|user| user.name)
         .collect();
     did_you_mean(name, &Vec::from_iter(candidates))
@@ -206,6 +210,12 @@ pub fn doubts(acl: &Acl) -> Vec<&'static str> {
             filter.contains('*'),
             "* in a filter is no wildcard, and matches only itself; use + for one level, or # for \
              all further levels",
+        ),
+        (
+            // A blank around the whole filter is rejected.
+            filter.trim() == filter && has_stray_blank(filter),
+            "the filter has a blank at the start or end of a level, and matches only topics with \
+             that blank",
         ),
         (
             has_foreign_placeholder(filter),

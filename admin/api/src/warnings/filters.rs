@@ -6,11 +6,15 @@ use mainstem_process::escape;
 
 use crate::{call::Call, mqtt::routes::AddRoute, reply::Rejection};
 
+pub(super) fn has_stray_blank(filter: &str) -> bool {
+    filter.split('/').any(|level| level.trim() != level)
+}
+
 /// Warns of a filter or a prefix that looks right, but matches other topics than it seems to.
-fn of_spelling(filter: &str) -> Option<String> {
+pub fn of_spelling(filter: &str) -> Option<String> {
     let problem = if filter.contains(',') {
         "has a comma, which does not separate filters, and matches only a comma in a topic"
-    } else if filter.split('/').any(|level| level.trim() != level) {
+    } else if has_stray_blank(filter) {
         "has a blank at the start or end of a level, and matches only topics with that blank"
     } else {
         return None;
@@ -38,7 +42,8 @@ pub(super) fn of_route(call: &Call, route: &AddRoute) -> Result<Vec<String>, Rej
     Ok(warnings)
 }
 
-pub(super) fn of_link(spec: &LinkSpec) -> Vec<String> {
+/// Warns of the spelling of a link's filters and prefixes.
+pub fn of_link(spec: &LinkSpec) -> Vec<String> {
     spec.out
         .iter()
         .chain(&spec.inbound)

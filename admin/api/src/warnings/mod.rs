@@ -5,21 +5,23 @@
 //! changes nothing, and leaves the validation of a change to that change's own route.
 
 pub mod acls;
-mod filters;
+pub mod filters;
 pub mod similar;
 pub(super) mod users;
 
 use mainstem_broker::security::BanTarget;
 use mainstem_links::LinkSpec;
+use mainstem_process::escape;
 use mainstem_record::BrokerId;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    api::{BanKind, RemoveUser, Rules},
+    api::{BanKind, Entity, RemoveUser, Rules},
     call::{BODY_BYTES_MAX, Call},
     cluster::Drain,
     mqtt::routes::AddRoute,
     reply::{Rejection, Reply, as_json},
+    slips,
 };
 
 /// The body of `POST /warnings`.
@@ -31,6 +33,7 @@ pub enum PlannedChange {
     SetRoles { name: String, roles: Vec<String> },
     RemoveUser(RemoveUser),
     AddBan { kind: BanKind, value: String },
+    SetQuota(Entity),
     Drain(Drain),
     AddRoute(AddRoute),
     SetLink(Box<LinkSpec>),
@@ -49,6 +52,7 @@ pub(super) async fn list(mut call: Call) -> Reply {
         PlannedChange::SetRoles { name, roles } => users::of_roles(&call, &name, &roles)?,
         PlannedChange::RemoveUser(removal) => users::of_removal(&call, &removal).await?,
         PlannedChange::AddBan { kind, value } => of_ban(&call, kind, &value)?,
+        PlannedChange::SetQuota(entity) => of_quota(&entity),
         PlannedChange::Drain(drain) => Vec::from_iter(of_drain(&call, &drain).await?),
         PlannedChange::AddRoute(route) => filters::of_route(&call, &route)?,
         PlannedChange::SetLink(spec) => filters::of_link(&spec),
@@ -69,12 +73,43 @@ fn of_ban(call: &Call, kind: BanKind, value: &str) -> Result<Vec<String>, Reject
             ));
         }
         BanTarget::User(name) => {
+            warnings.extend(of_star(&name));
             warnings.extend(users::of_own_user(call, &name));
             warnings.extend(users::of_links(call, &name)?);
         }
-        BanTarget::Ip(_) | BanTarget::Client(_) => {}
+        BanTarget::Client(id) => warnings.extend(of_star(&id)),
+        BanTarget::Ip(_) => {}
     }
     Ok(warnings)
+}
+
+/// Warns of the names that probably no client has, so that the quota would limit nobody.
+fn of_quota(entity: &Entity) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (kind, name) in &entity.0 {
+        let Some(name) = name else {
+            continue;
+        };
+        let target = match kind.as_str() {
+            "user" => BanTarget::User(name.clone()),
+            "client-id" => BanTarget::Client(name.clone()),
+            _ => continue,
+        };
+
+        warnings.extend(of_star(name));
+        warnings.extend(slips::in_ban(&target).map(|slip| slip.explanation()));
+    }
+    warnings
+}
+
+fn of_star(name: &str) -> Option<String> {
+    if !name.contains('*') {
+        return None;
+    }
+    let name = escape::quoted(name);
+    Some(format!(
+        "* is no wildcard here, so this applies only to the exact name {name}"
+    ))
 }
 
 async fn of_drain(call: &Call, drain: &Drain) -> Result<Option<String>, Rejection> {

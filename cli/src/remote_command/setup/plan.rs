@@ -8,7 +8,7 @@
 use std::{collections::BTreeMap, fmt::Display, path::PathBuf};
 
 use clap::ValueEnum;
-use mainstem_admin_api::api::Entity;
+use mainstem_admin_api::{api::Entity, warnings::filters};
 use mainstem_broker::{operator_api::SchemaDeclared, security::EntityName};
 use mainstem_links::{LinkSpec, check_loops};
 use serde::Serialize;
@@ -419,6 +419,9 @@ impl Planner<'_> {
             return Err(self.reject(*line, "with security, a link needs `as`, its local user"));
         }
         check_loops(name, spec, after.iter().copied()).map_err(|text| self.reject(*line, text))?;
+        for text in filters::of_link(spec) {
+            self.plan.warnings.push(file.at(*line, text));
+        }
 
         let mut details = differences(&old, &new, |_, value| value.to_string());
         details.extend((was_paused != item.paused).then(|| format!("paused={}", item.paused)));

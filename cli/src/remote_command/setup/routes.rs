@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mainstem_admin_api::warnings::filters::of_spelling;
 use mainstem_broker::{
     Routes, filter_overlaps,
     security::{Acl, Permission},
@@ -125,6 +126,11 @@ impl Planner<'_> {
                 return Err(self.reject(line, text));
             }
             self.check_target(route, line, defaults, &created)?;
+
+            let doubt = of_spelling(route.pattern.filter());
+            self.plan
+                .warnings
+                .extend(doubt.map(|text| file.at(line, text)));
 
             self.note_new_target(route, line, &mut created);
             let old = same.map(|at| list.remove(at));

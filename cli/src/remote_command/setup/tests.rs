@@ -505,6 +505,7 @@ fn a_deny_that_may_deny_nobody_gets_one_warning() {
         ("User:*", "mqtt = 'a/%U'", Some("only placeholders")),
         ("User:*", "mqtt = 'a/%C'", Some("only placeholders")),
         ("User:*", "mqtt = 'a/*/b'", Some("no wildcard")),
+        ("User:*", "mqtt = 'a/ b/#'", Some("has a blank")),
         ("User:*", "group = 'app-%u'", Some("no placeholders")),
         ("User:*", "transactional_id = 'tx-*'", Some("no wildcard")),
         (

@@ -11,6 +11,7 @@ import { Card, Heading } from "../../ui/layout";
 import { Empty } from "../../ui/notices";
 import { Listing } from "../../ui/table";
 import { Code, Text } from "../../ui/text";
+import { warned } from "../../ui/warned";
 
 type Entity = Read<"/quotas">[number]["entity"];
 type Key = Body<"/quotas/remove">["keys"][number];
@@ -54,12 +55,14 @@ function limitOf({ name, value }: Quota): string {
 function SetQuota() {
   const [kind, setKind] = useState("user");
   const parts = PARTS.filter(([part]) => kind.split(" ").includes(part));
-  const run = async (fields: Fields) => {
+  const run = (fields: Fields) => {
     const value = fields.text("value").trim();
     const entity: Entity = {};
     for (const [part] of parts) entity[part] = fields.optional(part) ?? null;
-    await change("/quotas/set", { entity, quotas: { [fields.text("quota")]: value } });
-    return { done: "Set the quota." };
+    return warned({ set_quota: entity }, fields, "Set", async () => {
+      await change("/quotas/set", { entity, quotas: { [fields.text("quota")]: value } });
+      return { done: "Set the quota." };
+    });
   };
   return (
     <Change label="Set quota" submit="Set" icon="plus" kind="primary" run={run}>
