@@ -123,6 +123,22 @@ def test_a_link_has_the_page_the_order_and_the_record(visit, console, broker, so
         expect(tab.region("Payload")).to_contain_text("item-51")
 
 
+def test_a_link_has_the_pause_and_the_open_branches(console, broker):
+    records = [{"key": {"text": f"bed/{n}"}, "value": {"text": "dry"}} for n in range(101)]
+    Api(broker).post("/records/produce", topic="garden", records=records)
+    console.open("/messages", filter="garden/#")
+    console.press("Pause")
+    console.page.reload()
+    expect(console.rows("Records")).to_have_count(100)
+    expect(console.main.locator(".state")).to_have_text("Paused")
+
+    go_to(console, "tree")
+    for name in ("garden/", "bed/", "Show more"):
+        console.main.get_by_role("button", name=name).click()
+    console.page.reload()
+    expect(console.main.locator(".topic-row")).to_have_count(101)
+
+
 def test_a_link_to_a_missing_record_says_so(visit, broker, disordered):
     phone = visit(broker, NARROW)
     phone.open("/messages", topic=disordered, record=f"{disordered}-0@99")

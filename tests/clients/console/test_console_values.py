@@ -234,11 +234,13 @@ def test_a_plot_keeps_every_digit(console, cli, broker):
     }
     store(broker, "meter", *(json.dumps({name: pair[at] for name, pair in ranges.items()}).encode() for at in (0, 1)))
     console.page.add_init_script(RECORD_TICKS)
+    console.page.set_viewport_size({"width": 1280, "height": 800})
 
     for field, (low, high) in ranges.items():
         console.open("/messages", view="plot", topic="meter", field=field)
         expect(cell(console.rows("Lines"), "Min")).to_have_text(f"{low:,}")
         expect(cell(console.rows("Lines"), "Max")).to_have_text(f"{high:,}")
+        assert console.overflow() == 0, field
         ticks = [json.loads(tick.replace(",", "")) for tick in console.page.evaluate("window.ticks")]
         assert len(set(ticks)) == len(ticks) and sum(low <= tick <= high for tick in ticks) >= 2, (field, ticks)
 

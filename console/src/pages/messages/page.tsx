@@ -3,7 +3,7 @@ import { useLayoutEffect, useRef, useState } from "preact/hooks";
 
 import type { LogRecord } from "../../api/types";
 import { mosquitto } from "../../lib/commands";
-import { link, type Place } from "../../lib/router";
+import { adjust, link, type Place, useParameter } from "../../lib/router";
 import { Age } from "../../ui/age";
 import { Icon } from "../../ui/icon";
 import { Card, Heading, Split, Tabs } from "../../ui/layout";
@@ -82,7 +82,8 @@ function Nothing({ title, selector }: { title: string; selector: Selector }) {
 }
 
 function Live({ selector }: { selector: Selector }) {
-  const [isPaused, setPaused] = useState(false);
+  const isPaused = useParameter("paused") === "true";
+  const setPaused = (isOn: boolean) => adjust({ paused: isOn || undefined });
   const { items, unavailable, absentFields, error, isBusy, isFlooded, hasStopped } = useTail(selector, isPaused);
   const [tone, word] = isPaused
     ? ["plain", "Paused"]

@@ -4,6 +4,7 @@ import uPlot from "uplot";
 import type { SummaryPage } from "../../api/types";
 import { csv, saveCsv } from "../../lib/csv";
 import { count, duration, instant } from "../../lib/format";
+import type { Exact } from "../../lib/json";
 import { go, link, place } from "../../lib/router";
 import { maintain } from "../../ui/canvas";
 import { Card } from "../../ui/layout";
@@ -22,6 +23,8 @@ const COLOURS = ["#14939c", "#8a70e8", "#c77d12", "#d6538a", "#3f9a4d", "#4285e0
 /** The most that a character of an axis label takes, and the room beside the label, in pixels. */
 const DIGIT_WIDTH = 7;
 const AXIS_MARGIN = 24;
+/** A longer number of the table may wrap. */
+const FIGURE_CHARACTERS_MAX = 16;
 
 /** The time of day, as exact as the ticks are apart, and under it the date where that changes. */
 function timeLabels(ticks: number[], apartMs: number): string[] {
@@ -82,16 +85,22 @@ interface Row {
   point: Point;
 }
 
+/** Four numbers of 64 bits do not fit a row, and one that is cut would pass for another. */
+function Figure({ of: value }: { of: Exact }) {
+  const text = figure(value);
+  return <span class={text.length > FIGURE_CHARACTERS_MAX ? "long-figure" : undefined}>{text}</span>;
+}
+
 function columns(isMerged: boolean): Column<Row>[] {
   const label = ({ name, index }: Row) => (
     <span class={`swatch line-${index}`}>{isMerged ? `All topics (over ${LINES_MAX})` : <Code of={name} />}</span>
   );
   return [
     ["Line", label],
-    ["Last", ({ point }) => figure(point.last), "number"],
-    ["Min", ({ point }) => figure(point.min), "number"],
-    ["Mean", ({ point }) => figure(shortMeanOf(point)), "number"],
-    ["Max", ({ point }) => figure(point.max), "number"],
+    ["Last", ({ point }) => <Figure of={point.last} />, "number"],
+    ["Min", ({ point }) => <Figure of={point.min} />, "number"],
+    ["Mean", ({ point }) => <Figure of={shortMeanOf(point)} />, "number"],
+    ["Max", ({ point }) => <Figure of={point.max} />, "number"],
     ["Readings", ({ point }) => count(point.count), "number"],
   ];
 }

@@ -123,8 +123,10 @@ async function step(selector: Selector, limit: number, old: Tail, signal: AbortS
 export function useTail(selector: Selector, isPaused: boolean, limit = TAIL_RECORDS_MAX): Tail {
   const [tail, setTail] = useState<Tail>({ unavailable: [] });
   const fixed = useRef(selector);
+  // A link to a paused list shows the newest records once.
+  const isIdle = isPaused && tail.items !== undefined;
   useEffect(() => {
-    if (isPaused) return;
+    if (isIdle) return;
     const controller = new AbortController();
     const { signal } = controller;
     const follow = async () => {
@@ -148,7 +150,7 @@ export function useTail(selector: Selector, isPaused: boolean, limit = TAIL_RECO
     };
     void follow();
     return () => controller.abort();
-  }, [isPaused, limit]);
+  }, [isIdle, limit]);
   return tail;
 }
 

@@ -57,8 +57,12 @@ export function startOf(query: Query): Start | undefined {
   return starts.get(query.from);
 }
 
-/** The search of `query`, without the page and the record that the user has gone to. */
-export const searchOf = (query: Query): Query => ({ ...unpaged(query), record: undefined, record_topic: undefined });
+/** The parameters of one view's state: the chosen record, the pause, and the branches of the tree. */
+const VIEW_STATE = /^(record|record_topic|paused)$|(^|\.)(open|shown)$/;
+
+/** The search of `query`, without the page and the state of its view. */
+export const searchOf = (query: Query): Query =>
+  Object.fromEntries(Object.entries(unpaged(query)).filter(([name]) => !VIEW_STATE.test(name)));
 
 /** The search of `query`, in one MQTT topic only. */
 export const narrowed = (query: Query, mqttTopic: string): Query => ({

@@ -4,7 +4,7 @@ import { useState } from "preact/hooks";
 
 import type { Summary, SummaryPage } from "../../api/types";
 import { count, plural, recent } from "../../lib/format";
-import { link, place } from "../../lib/router";
+import { adjust, link, place, scoped, useParameter } from "../../lib/router";
 import { Icon } from "../../ui/icon";
 import { Card } from "../../ui/layout";
 import { Empty, Loading, Notice } from "../../ui/notices";
@@ -81,12 +81,15 @@ function Leaf({ level, own }: { level: string; own: Summary }) {
   );
 }
 
-function Fork({ level, branch }: { level: string; branch: Branch }) {
+/** `path` ends with a slash, and names the branch in the URL. */
+function Fork({ level, path, branch }: { level: string; path: string; branch: Branch }) {
   const [topics, messages] = [branch.topics - (branch.own ? 1 : 0), branch.messages - (branch.own?.count ?? 0)];
-  const [isOpen, setOpen] = useState(topics <= OPEN_TOPICS_MAX);
+  const [opensItself] = useState(topics <= OPEN_TOPICS_MAX);
+  const parameter = scoped(path, "open");
+  const isOpen = (useParameter(parameter) ?? String(opensItself)) === "true";
   return (
     <li>
-      <button type="button" aria-expanded={isOpen} onClick={() => setOpen(!isOpen)}>
+      <button type="button" aria-expanded={isOpen} onClick={() => adjust({ [parameter]: !isOpen })}>
         <Icon name="chevron" />
         <Code of={`${level}/`} max={80} />
         <span class="faint">
@@ -95,15 +98,16 @@ function Fork({ level, branch }: { level: string; branch: Branch }) {
       </button>
       {isOpen && (
         <div class="level">
-          <Level of={branch} />
+          <Level path={path} of={branch} />
         </div>
       )}
     </li>
   );
 }
 
-function Level({ of: { children } }: { of: Branch }) {
-  const [shown, setShown] = useState(SHOWN_STEP);
+function Level({ path, of: { children } }: { path: string; of: Branch }) {
+  const parameter = scoped(path, "shown");
+  const shown = Math.max(SHOWN_STEP, Number(useParameter(parameter)) || 0);
   const sorted = [...children].sort(([a], [b]) => natural.compare(a, b));
   return (
     <ul class="tree">
@@ -111,11 +115,13 @@ function Level({ of: { children } }: { of: Branch }) {
         .slice(0, shown)
         .flatMap(([level, branch]) => [
           branch.own && <Leaf key={`leaf ${level}`} level={level} own={branch.own} />,
-          branch.children.size > 0 && <Fork key={`fork ${level}`} level={level} branch={branch} />,
+          branch.children.size > 0 && (
+            <Fork key={`fork ${level}`} level={level} path={`${path}${level}/`} branch={branch} />
+          ),
         ])}
       {sorted.length > shown && (
         <li>
-          <button type="button" class="small" onClick={() => setShown(shown + SHOWN_STEP)}>
+          <button type="button" class="small" onClick={() => adjust({ [parameter]: shown + SHOWN_STEP })}>
             Show more of {count(sorted.length)}
           </button>
         </li>
@@ -143,7 +149,7 @@ export function Tree({ selector, start }: { selector: Selector; start?: Start })
         </Notice>
       )}
       {topics.root.topics > 0 ? (
-        <Level of={topics.root} />
+        <Level path="" of={topics.root} />
       ) : !scan.last ? (
         !scan.error && <Loading />
       ) : (
