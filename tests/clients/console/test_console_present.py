@@ -107,10 +107,34 @@ def test_traces_are_listed_and_outlast_their_end(console, broker, devices):
 
 def test_an_interrupted_command_stops_its_trace(broker):
     with CommandLine(broker).running("mqtt", "trace", "watched", "--for", "1h") as command:
-        until(lambda: "watched" in traced(broker), "the trace", LIMIT_S)
+        until(lambda: "tracing" in command.err.read_text(), "the trace", LIMIT_S)
+        assert "watched" in traced(broker)
         command.process.send_signal(signal.SIGINT)
         assert command.process.wait(LIMIT_S) == 130
     assert "watched" not in traced(broker)
+
+
+def test_an_interrupted_trace_does_not_wait_for_a_hung_node(broker):
+    with CommandLine(broker).running("mqtt", "trace", "hung", "--for", "1h") as command:
+        until(lambda: "tracing" in command.err.read_text(), "the trace", LIMIT_S)
+        broker.process.send_signal(signal.SIGSTOP)
+        try:
+            command.process.send_signal(signal.SIGINT)
+            # A request times out after 20 s.
+            assert command.process.wait(15) == 130
+        finally:
+            broker.process.send_signal(signal.SIGCONT)
+        assert "the trace may go on" in command.err.read_text()
+
+
+def test_the_command_deletes_only_the_retained_value_that_it_has_asked_about(broker):
+    publish(broker, "lamps/roof", b"old", retain=True)
+    command = ("mqtt", "retained", "delete", "lamps/roof")
+    code, shown = CommandLine(broker).answered(
+        "y", *command, meanwhile=lambda: publish(broker, "lamps/roof", b"new", retain=True)
+    )
+    assert code == 1 and "a new value has arrived" in shown
+    assert Api(broker).get("/mqtt/retained/show", topic="lamps/roof")["payload"] == {"text": "new"}
 
 
 def test_a_group_shows_lost_records_and_no_lag_for_a_marker(console, broker):
@@ -128,10 +152,24 @@ def test_a_group_shows_lost_records_and_no_lag_for_a_marker(console, broker):
 
     console.open("/groups")
     expect(cell(console.row("Consumer groups", "finished"), "Lag")).to_have_text("0")
-    expect(cell(console.row("Consumer groups", "overrun"), "Trend")).to_have_text("Lost records")
+    expect(cell(console.row("Consumer groups", "overrun"), "Trend")).to_have_text("May have lost 6")
     console.open("/groups/show", id="overrun")
     expect(console.main).to_contain_text("lost up to 6 records")
     assert b"lost up to 6 records" in CommandLine(broker).run("group", "describe", "overrun").stderr
+
+
+def test_a_shared_subscription_shows_lost_messages(console, broker, devices):
+    publish(broker, "chores/old", b"before the subscription")
+    worker = devices("worker").start(clean=False, expiry=600)
+    worker.subscribe("$share/workers/chores/#")
+    worker.stop()
+    for _ in range(5):
+        publish(broker, "chores/new", b"chore")
+    Api(broker).post("/records/delete", topic="chores", before={"offset": 4})
+
+    console.open("/subscriptions")
+    expect(cell(console.row("Shared subscriptions", "workers"), "Trend")).to_have_text("May have lost 3")
+    assert " trend=may-have-lost " in CommandLine(broker).text("mqtt", "subscriptions", "--shared")
 
 
 def test_the_list_of_devices_shows_their_trouble(console, broker, devices):

@@ -19,7 +19,7 @@ use crate::remote_command::{
     CommandError,
     client::Client,
     confirm::{self, Confirmation},
-    decoding,
+    decoding, job,
     listing::{self, PageArguments, binary, time},
     options::ConnectionOptions,
     output,
@@ -185,14 +185,25 @@ fn delete(
     let topic = escape::value(topic);
 
     if confirmation.is_needed() {
-        let message = confirm::figures(client.look_up::<Message>("/mqtt/retained/show", &body))?;
-        let payload = message.and_then(|message| message.payload.into_bytes());
+        let read = || {
+            let found = confirm::figures(client.look_up::<Message>("/mqtt/retained/show", &body));
+            found.map(|found| found.and_then(|message| message.payload.into_bytes()))
+        };
+        let payload = read()?;
         let size = payload
+            .as_ref()
             .map(|bytes| format!(" ({})", output::counted(bytes.len(), "byte")))
             .unwrap_or_default();
         confirm::ask(&format!(
             "This deletes the retained message of {topic}{size}."
         ))?;
+
+        // A script has seen no value, and means whichever one is there.
+        if job::is_typed() && read()? != payload {
+            return Err(CommandError::rejected(
+                "a new value has arrived in the meantime, so nothing was deleted",
+            ));
+        }
     }
 
     let deleted: OfTopic = client.post("/mqtt/retained/delete", &body)?;

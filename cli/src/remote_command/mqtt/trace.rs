@@ -3,6 +3,7 @@
 use std::{
     io::{self, Write},
     process::ExitCode,
+    thread,
     time::Duration,
 };
 
@@ -13,7 +14,10 @@ use mainstem_broker::mqtt_api::{
 };
 use mainstem_env::Env;
 use mainstem_process::escape;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::{
+    signal::unix::{Signal, SignalKind, signal},
+    sync::oneshot,
+};
 
 use crate::remote_command::{
     CommandError,
@@ -26,8 +30,10 @@ use crate::units;
 
 /// The interval between reads of the trace's events.
 const READ_PAUSE: Duration = Duration::from_millis(200);
-/// The timeout of a request, which also delays Ctrl-C. A node waits half as long for the others.
+/// The timeout of a request. A node waits half as long for the others.
 const RESPONSE_WAIT: Duration = Duration::from_secs(20);
+/// The time for which the ending command waits for the node to stop the trace.
+const STOP_WAIT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(crate) struct TraceArguments {
@@ -61,14 +67,12 @@ impl Interruptions {
         })
     }
 
-    /// Waits for `pause`. If a signal comes first, returns the exit code that a shell reports for it.
-    async fn within(&mut self, pause: Duration) -> Option<ExitCode> {
-        let env = Env::real();
+    /// Waits for a signal, and returns the exit code that a shell reports for it.
+    async fn next(&mut self) -> ExitCode {
         tokio::select! {
             biased;
-            _ = self.interrupt.recv() => Some(ExitCode::from(130)),
-            _ = self.terminate.recv() => Some(ExitCode::from(143)),
-            () = env.sleep(pause) => None,
+            _ = self.interrupt.recv() => ExitCode::from(130),
+            _ = self.terminate.recv() => ExitCode::from(143),
         }
     }
 }
@@ -110,14 +114,46 @@ fn line(event: &Event) -> String {
     words.join(" ")
 }
 
-/// Prints the events until the trace ends, or until a signal comes, whose exit code is returned.
+/// Runs `work` on a thread, so that neither a hung node nor a full pipe holds up the caller.
+fn in_background<T, F>(
+    client: &Client,
+    work: F,
+) -> impl Future<Output = Result<T, CommandError>> + use<T, F>
+where
+    T: Send + 'static,
+    F: FnOnce(&Client) -> Result<T, CommandError> + Send + 'static,
+{
+    let (sender, receiver) = oneshot::channel();
+    let started = client.duplicate().and_then(|client| {
+        thread::Builder::new()
+            .spawn(move || drop(sender.send(work(&client))))
+            .map_err(CommandError::Runtime)
+    });
+    async move {
+        started?;
+        receiver.await.map_err(CommandError::rejected)?
+    }
+}
+
+fn stop(client: &Client, id: String) {
+    let stopping = in_background(client, |client| {
+        client.post::<OfTrace>("/mqtt/traces/stop", &OfTrace { id })
+    });
+    let answer = client.block_on(async { Env::real().timeout(STOP_WAIT, stopping).await });
+
+    // Any other failure has ended the reads too, and is reported for them.
+    if answer.is_err() {
+        output::warn("the node does not answer, so the trace may go on until its time is over");
+    }
+}
+
+/// Prints the events until the trace ends.
 fn follow(
     client: &Client,
     trace: Trace,
     is_json: bool,
-    interruptions: &mut Interruptions,
     out: &mut dyn Write,
-) -> Result<Option<ExitCode>, CommandError> {
+) -> Result<(), CommandError> {
     let mut unreachable = Vec::new();
     warn_of(trace.unreachable, &mut unreachable);
     let mut query = EventsQuery {
@@ -145,11 +181,9 @@ fn follow(
 
         query.cursor = page.next;
         if query.cursor.is_none() {
-            return Ok(None);
+            return Ok(());
         }
-        if let Some(code) = client.block_on(interruptions.within(READ_PAUSE)) {
-            return Ok(Some(code));
-        }
+        thread::sleep(READ_PAUSE);
     }
 }
 
@@ -181,26 +215,31 @@ impl TraceArguments {
             return list(&client, options);
         };
 
-        let mut interruptions = client
-            .block_on(async { Interruptions::catch() })
-            .map_err(CommandError::Runtime)?;
         let start = StartTrace {
             client_id,
             seconds: Some(self.seconds),
         };
         let trace: Trace = client.post("/mqtt/traces/start", &start)?;
+        let mut interruptions = client
+            .block_on(async { Interruptions::catch() })
+            .map_err(CommandError::Runtime)?;
         let client_id = escape::value(&trace.client_id);
         eprintln!("mainstem: tracing {client_id} for {} s", trace.seconds);
 
         let id = trace.id.clone();
-        let mut interrupted = None;
-        let printed = listing::print(|out| {
-            interrupted = follow(&client, trace, options.json, &mut interruptions, out)?;
-            Ok(())
+        let is_json = options.json;
+        let following = in_background(&client, move |client| {
+            listing::print(|out| follow(client, trace, is_json, out))
+        });
+        let outcome = client.block_on(async {
+            tokio::select! {
+                biased;
+                code = interruptions.next() => Ok(code),
+                printed = following => printed,
+            }
         });
 
-        // A failure is ignored, because the trace ends by itself.
-        let _ = client.post::<OfTrace>("/mqtt/traces/stop", &OfTrace { id });
-        printed.map(|code| interrupted.unwrap_or(code))
+        stop(&client, id);
+        outcome
     }
 }
