@@ -77,7 +77,7 @@ pub enum ConnectError {
 }
 
 /// A PUBLISH that may be stored in one append with the previous PUBLISH. Both have the same QoS,
-/// which is not 2, and neither is retained.
+/// which is not 2, and the same RETAIN flag.
 #[derive(Debug)]
 pub struct Follower<'a> {
     /// The MQTT topic name of the PUBLISH, with any topic alias resolved.

@@ -81,6 +81,12 @@ impl Admitted {
         }
     }
 
+    /// Returns the room that a publish takes, whose topic and payload have `bytes` together.
+    fn room_of(&self, bytes: usize) -> u32 {
+        let bytes = bytes + RETAINED_IN_FLIGHT_OVERHEAD_BYTES;
+        u32::try_from(bytes.min(self.room_bytes)).unwrap_or(u32::MAX)
+    }
+
     /// Whether the publishes in flight take at most a sixteenth of their room.
     pub(super) fn has_ample_room(&self) -> bool {
         self.room.available_permits() >= self.room_bytes - self.room_bytes / 16
@@ -196,11 +202,38 @@ impl Retained {
     /// Waits for room for a retained publish. The caller holds the permit until the entry is
     /// durable.
     pub async fn room_for(&self, candidate: &Candidate) -> Option<OwnedSemaphorePermit> {
-        let bytes = candidate.bytes + RETAINED_IN_FLIGHT_OVERHEAD_BYTES;
-        let bytes = u32::try_from(bytes.min(self.admitted.room_bytes)).unwrap_or(u32::MAX);
+        let bytes = self.admitted.room_of(candidate.bytes);
         // The semaphore is never closed.
         let room = self.admitted.room.clone();
         room.acquire_many_owned(bytes).await.ok()
+    }
+
+    /// Does the work of [`Self::admit`] and [`Self::room_for`] for a publish that sets a retained
+    /// message. Returns `None` if that needs a wait, or if the limits may be reached.
+    pub(super) fn try_admit(
+        self: &Arc<Self>,
+        topic: &str,
+        payload_bytes: usize,
+    ) -> Option<(Candidate, OwnedSemaphorePermit)> {
+        let limit = self.core.config.mqtt.retained_messages_max;
+        if !self.surely_fit(&[topic], limit) {
+            return None;
+        }
+
+        let bytes = topic.len() + payload_bytes;
+        let permits = self.admitted.room_of(bytes);
+        let room = self.admitted.room.clone();
+        let room = room.try_acquire_many_owned(permits).ok()?;
+
+        let setting = self.reserve_within(&[topic], limit).pop().flatten()?;
+        let candidate = Candidate {
+            bytes,
+            setting: Some(setting),
+            clearing: None,
+            early_topic: None,
+            turn: None,
+        };
+        Some((candidate, room))
     }
 
     /// Reserves room for each of `topics`, in order, until no room is left. The caller clears
@@ -214,7 +247,11 @@ impl Retained {
         if !self.surely_fit(topics, limit) {
             Box::pin(self.settle_claims()).await;
         }
+        self.reserve_within(topics, limit)
+    }
 
+    /// Like [`Self::reserve`], by what this node knows now.
+    fn reserve_within(self: &Arc<Self>, topics: &[&str], limit: usize) -> Vec<Option<Reservation>> {
         let claims = &mut self.admitted.claims.lock().by_topic;
         let index = self.index.read();
         let (stored, memory_bytes) = self.usage(&index);

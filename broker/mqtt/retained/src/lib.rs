@@ -34,6 +34,7 @@
 mod admit;
 mod apply;
 mod authors;
+mod burst;
 mod cache;
 mod certificates;
 mod deferred;
@@ -85,6 +86,7 @@ use self::{
 };
 pub use self::{
     admit::Candidate,
+    burst::JoinedPublish,
     early_ack::EarlyAck,
     read::{Page, Position},
     records::{kafka_topic_of, with_user},

@@ -140,6 +140,11 @@ impl Pending {
         lock.clone().read_owned().await
     }
 
+    /// Returns the lock that gives the turns of a record key in this publish's partition.
+    pub(super) fn lock_of_key(&self, key: &[u8]) -> Arc<RwLock<()>> {
+        self.source.turns.lock_of_key(key)
+    }
+
     /// Like [`Pending::turn`], but keeps out every other retained publish with the key of `append`,
     /// and waits until the earlier ones have durable entries.
     pub async fn exclusive_turn(

@@ -34,7 +34,11 @@ pub(super) fn key_of(append: &Append) -> Option<&[u8]> {
 impl Turns {
     /// Returns the lock of the key of `append`.
     pub(super) fn lock_of(&self, append: &Append) -> Arc<RwLock<()>> {
-        let hash = murmur2(key_of(append).unwrap_or_default());
+        self.lock_of_key(key_of(append).unwrap_or_default())
+    }
+
+    pub(super) fn lock_of_key(&self, key: &[u8]) -> Arc<RwLock<()>> {
+        let hash = murmur2(key);
         let mut locks = self.0.lock();
         if let Some(lock) = locks.get(&hash).and_then(Weak::upgrade) {
             return lock;

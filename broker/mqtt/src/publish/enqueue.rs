@@ -1,15 +1,17 @@
 //! Hands an encoded publish to its partition: to this node's log, or to the forwarding queue for
 //! the leader. From then on the publish has a fixed position in the partition's order.
 
+use std::{sync::Arc, time::Duration};
+
 use mainstem_broker_core::routing::{
     AccessTicket, Leader, PartitionAccess,
     wire::{Guard, Item, Routed},
 };
 use mainstem_broker_mqtt_base::{PublishError, append_error};
-use mainstem_broker_mqtt_retained::Candidate;
+use mainstem_broker_mqtt_retained::{Candidate, JoinedPublish, Pending, Retained};
 use mainstem_log::{Append, AppendError};
-use mainstem_record::PartitionId;
-use tokio::sync::oneshot;
+use mainstem_record::{Offset, PartitionId};
+use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit, oneshot};
 
 use super::{Destination, Publisher, birth_mark};
 
@@ -36,6 +38,84 @@ pub(crate) enum Enqueued {
     Append(AccessTicket),
     /// A retained publish. A task waits for the append and for the retained entry.
     Task(oneshot::Receiver<Result<(), PublishError>>),
+}
+
+/// What the append of one or more retained publishes holds, until their entries are stored.
+pub(crate) struct RetainedAppend {
+    retained: Arc<Retained>,
+    first: Candidate,
+    /// The publishes behind the first, in the order of their records.
+    joined: Vec<JoinedPublish>,
+    _room: Option<OwnedSemaphorePermit>,
+    /// `None` if the append is forwarded to the leader.
+    pending: Option<Pending>,
+    /// The turn of the first record's key, until the append is enqueued.
+    turn: Option<OwnedRwLockReadGuard<()>>,
+}
+
+type Reply = oneshot::Sender<Result<(), PublishError>>;
+
+// === impl RetainedAppend ===
+
+impl RetainedAppend {
+    /// Admits a retained publish, whose record the caller has added to the append. Returns `false`
+    /// if the publish cannot join, as in a forwarded append.
+    pub(crate) fn admit(&mut self, topic: &str, key: &[u8], payload: &[u8]) -> bool {
+        let Some(pending) = &self.pending else {
+            return false;
+        };
+        let admitted = self
+            .retained
+            .admit_behind(&self.first, pending, topic, key, payload);
+        let Some(admitted) = admitted else {
+            return false;
+        };
+
+        self.joined.push(admitted);
+        true
+    }
+
+    fn end_turns(&mut self) {
+        self.turn = None;
+        for publish in &mut self.joined {
+            publish.turn = None;
+        }
+    }
+
+    /// Waits for the entries of the records, which are committed from `base_offset` on, and replies
+    /// as soon as the publishes may be acknowledged. A reply fails if the connection has ended, and
+    /// then nobody waits for it.
+    async fn finish(mut self, base_offset: Offset, append_time: Duration, reply: Reply) {
+        let Some(pending) = self.pending.take() else {
+            drop(self);
+            let _ = reply.send(Ok(()));
+            return;
+        };
+
+        let mut offset = base_offset;
+        let mut last_ack = self.retained.early_ack(&mut self.first, &pending, offset);
+        let mut earlier_acks = Vec::new();
+        for publish in &mut self.joined {
+            offset = offset.next();
+            // The publishes share one reply, so none is acknowledged early unless all are.
+            if let Some(ack) = last_ack {
+                earlier_acks.push(ack);
+                last_ack = self
+                    .retained
+                    .early_ack(&mut publish.candidate, &pending, offset);
+            }
+        }
+
+        if let Some(ack) = last_ack {
+            self.first.turn = None;
+            let _ = reply.send(Ok(()));
+            return Box::pin(ack.store_entry(pending, append_time)).await;
+        }
+
+        let result = pending.stored_at(offset).await;
+        drop((self, earlier_acks));
+        let _ = reply.send(result);
+    }
 }
 
 // === impl RoutedAccess ===
@@ -111,22 +191,30 @@ impl Publisher {
         }
     }
 
-    /// Enqueues a retained publish. A task waits for the entry in `__mqtt_retained`, so that the
-    /// publish keeps its share of the retained limits even if the connection ends meanwhile.
     async fn enqueue_retained(
         &self,
         access: &RoutedAccess,
         mut append: Append,
-        mut candidate: Candidate,
+        candidate: Candidate,
         session: Option<&dyn SessionClaim>,
     ) -> Result<Enqueued, PublishError> {
-        let failed = |error: AppendError| append_error(&error);
-        let is_birth = birth_mark::is_needed(&mut append);
+        let retained = self.begin_retained(access, &mut append, candidate).await?;
+        self.send_retained(access, append, retained, session).await
+    }
+
+    /// Waits for all that a retained publish needs before [`Publisher::send_retained`].
+    pub(crate) async fn begin_retained(
+        &self,
+        access: &RoutedAccess,
+        append: &mut Append,
+        candidate: Candidate,
+    ) -> Result<RetainedAppend, PublishError> {
+        let is_birth = birth_mark::is_needed(append);
         // Retained publishes keep their room for as long as `__mqtt_retained` is unavailable.
         let room = if is_birth {
             None
         } else {
-            Some(self.retained.room_for(&candidate).await)
+            self.retained.room_for(&candidate).await
         };
 
         let mut pending = match &access.access {
@@ -134,7 +222,7 @@ impl Publisher {
                 Some(self.retained.begin_birth(partition).await)
             }
             PartitionAccess::Remote(..) if is_birth => {
-                birth_mark::set(&mut append);
+                birth_mark::set(append);
                 None
             }
             PartitionAccess::Local(partition, _) => Some(self.retained.begin(partition).await?),
@@ -147,34 +235,50 @@ impl Publisher {
                 None
             }
         };
-        let _turn = match &mut pending {
-            Some(pending) => Some(pending.turn(&append).await),
+        let turn = match &mut pending {
+            Some(pending) => Some(pending.turn(append).await),
             None => None,
         };
 
+        Ok(RetainedAppend {
+            retained: self.retained.clone(),
+            first: candidate,
+            joined: Vec::new(),
+            _room: room,
+            pending,
+            turn,
+        })
+    }
+
+    /// Enqueues retained publishes. A task waits for the entries in `__mqtt_retained`, so that the
+    /// publishes keep their shares of the retained limits even if the connection ends meanwhile.
+    pub(crate) async fn send_retained(
+        &self,
+        access: &RoutedAccess,
+        append: Append,
+        mut retained: RetainedAppend,
+        session: Option<&dyn SessionClaim>,
+    ) -> Result<Enqueued, PublishError> {
         let env = self.core.env.clone();
         let began = env.now();
-        let ticket = self.send(access, append, session).await.map_err(failed)?;
+        let sent = self.send(access, append, session).await;
+        let ticket = sent.map_err(|error| append_error(&error))?;
+        retained.end_turns();
 
         let (reply, receiver) = oneshot::channel();
-        let retained = self.retained.clone();
-        // A reply fails if the connection has ended, and then nobody waits for it.
         self.core.spawn("mqtt retained", async move {
-            let result = match (ticket.await, pending) {
-                (Ok(appended), Some(pending)) => {
-                    let offset = appended.base_offset;
-                    if let Some(ack) = retained.early_ack(&mut candidate, &pending, offset) {
-                        drop(candidate.turn.take());
-                        let _ = reply.send(Ok(()));
-                        let append_time = env.now().saturating_sub(began);
-                        return Box::pin(ack.store_entry(pending, append_time)).await;
-                    }
-                    pending.stored_at(offset).await
+            match ticket.await {
+                Ok(appended) => {
+                    let append_time = env.now().saturating_sub(began);
+                    retained
+                        .finish(appended.base_offset, append_time, reply)
+                        .await;
                 }
-                (outcome, _) => outcome.map(drop).map_err(failed),
-            };
-            drop((candidate, room));
-            let _ = reply.send(result);
+                Err(error) => {
+                    drop(retained);
+                    let _ = reply.send(Err(append_error(&error)));
+                }
+            }
         });
         Ok(Enqueued::Task(receiver))
     }

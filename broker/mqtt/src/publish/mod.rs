@@ -42,7 +42,7 @@ pub(crate) use self::{
     destination::Destination,
     due::DuePublisher,
     encode::{PublishAuthor, RECORD_FRAME_BYTES_MAX},
-    enqueue::{Enqueued, RoutedAccess, SessionClaim},
+    enqueue::{Enqueued, RetainedAppend, RoutedAccess, SessionClaim},
 };
 use crate::rules::Rules;
 

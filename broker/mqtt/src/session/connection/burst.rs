@@ -3,17 +3,24 @@
 //! The first publish takes the general path. The following publishes join the append as long as
 //! they pass the same checks and go to the same partition. A publish that cannot join is left to
 //! the connection, and starts the next burst. Only the general path rejects, waits or retries.
+//!
+//! Retained publishes join only on the partition's leader, because a leader derives no entries from
+//! a forwarded burst.
 
 use std::sync::atomic::Ordering;
 
-use mainstem_broker_mapping::{Encode, QoS, encode_stored_into, sparkplug};
-use mainstem_broker_mqtt_base::Publish;
+use mainstem_broker_mapping::{Encode, encode_stored_into, sparkplug};
+use mainstem_broker_mqtt_base::{Publish, PublishError};
+use mainstem_broker_mqtt_retained::Candidate;
 use mainstem_broker_security::PublishKind;
 use mainstem_log::{Ack, Append, BACKDATE_BIT, BURST_BYTES_MAX};
 use mainstem_record::{EncodedRecords, PartitionIndex};
 
 use super::handle::Session;
-use crate::{publish::Destination, types::Follower};
+use crate::{
+    publish::{Destination, Enqueued, RetainedAppend, RoutedAccess},
+    types::Follower,
+};
 
 /// The gap between two publishes from which a client's append may be delayed briefly, to be batched
 /// with the appends of other clients. Such a slow client loses little of its rate to a
@@ -23,16 +30,45 @@ const UNHURRIED_GAP_MS: i64 = 100;
 // === impl Session ===
 
 impl Session {
+    /// Enqueues `append`, which holds the admitted publish `first`, with the retained publishes of
+    /// `rest` that can join. Returns the number of publishes taken, and the result for all of them.
+    pub(crate) async fn enqueue_retained_burst<'a>(
+        &self,
+        access: &RoutedAccess,
+        mut append: Append,
+        (first, destination, candidate): (&Publish, &Destination, Candidate),
+        rest: impl ExactSizeIterator<Item = Follower<'a>>,
+    ) -> (usize, Result<Enqueued, PublishError>) {
+        let publisher = &self.connections.publisher;
+        let begun = publisher.begin_retained(access, &mut append, candidate);
+        let mut retained = match begun.await {
+            Ok(retained) => retained,
+            Err(error) => return (1, Err(error)),
+        };
+
+        // A login's rights are stored with each retained message, and depend on its topic.
+        let count = if first.retain && !first.payload.is_empty() && !self.has_login_rights {
+            self.join_burst(&mut append, first, destination, rest, Some(&mut retained))
+        } else {
+            1
+        };
+        let enqueued = publisher.send_retained(access, append, retained, Some(&self.entry));
+        (count, enqueued.await)
+    }
+
     /// Batches the publishes that a client sent right after `first` into `append`, which holds
     /// `first`. The batch ends before the first publish of `rest` that fails a check or goes to
-    /// another partition. Returns the number of publishes in the append.
+    /// another partition. Retained publishes need `retained`, which admits them. Returns the number
+    /// of publishes in the append.
     pub(crate) fn join_burst<'a>(
         &self,
         append: &mut Append,
         first: &Publish,
         destination: &Destination,
         rest: impl ExactSizeIterator<Item = Follower<'a>>,
+        mut retained: Option<&mut RetainedAppend>,
     ) -> usize {
+        debug_assert_eq!(first.retain, retained.is_some());
         let count_max = rest.len() + 1;
         let Append::Record {
             ref record,
@@ -45,7 +81,6 @@ impl Session {
             return 1;
         };
         if count_max == 1
-            || first.retain
             || sparkplug::is_birth(&first.topic)
             || record.size_bytes() >= BURST_BYTES_MAX
         {
@@ -57,13 +92,14 @@ impl Session {
         let format = publisher.header_format();
         let always_names_user = publisher.always_names_user();
         let user = publisher.author_of(self.user.as_deref());
+        let kind = PublishKind::new(first.qos, first.retain);
 
         let mut records = None;
         // The topic that was checked last, and that topic's destination.
         let mut last: Option<(&str, Destination)> = None;
         for publish in rest {
             if last.as_ref().is_none_or(|last| last.0 != publish.topic) {
-                let joined = self.joins(publish.topic, first.qos, destination, partition);
+                let joined = self.joins(publish.topic, kind, destination, partition);
                 last = joined.map(|destination| (publish.topic, destination));
             }
             let Some((_, own)) = &last else { break };
@@ -75,7 +111,7 @@ impl Session {
             {
                 break;
             }
-            let Ok(stored) = publisher.try_payload(own, publish.payload, false) else {
+            let Ok(stored) = publisher.try_payload(own, publish.payload, first.retain) else {
                 break;
             };
             // The records of a burst share their attributes.
@@ -91,7 +127,7 @@ impl Session {
                 key: own.key(publish.topic),
                 payload: publish.payload,
                 qos: first.qos,
-                retain: false,
+                retain: first.retain,
                 properties: &publish.properties,
                 client_id: self.client_id(),
                 user,
@@ -105,6 +141,15 @@ impl Session {
             {
                 records.pop();
                 break;
+            }
+
+            // The admission comes last, because it takes a share of the limits.
+            if let Some(retained) = &mut retained {
+                let key = message.key.text().unwrap_or_default().as_bytes();
+                if !retained.admit(publish.topic, key, publish.payload) {
+                    records.pop();
+                    break;
+                }
             }
         }
 
@@ -157,7 +202,7 @@ impl Session {
     fn joins(
         &self,
         topic: &str,
-        qos: QoS,
+        kind: PublishKind,
         first: &Destination,
         partition: PartitionIndex,
     ) -> Option<Destination> {
@@ -165,10 +210,7 @@ impl Session {
             return None;
         }
         self.connections.publisher.check_topic(topic).ok()?;
-        let own = self
-            .known_destination(topic, PublishKind::new(qos, false))
-            .ok()?
-            .ok()?;
+        let own = self.known_destination(topic, kind).ok()?.ok()?;
         (own.is_like(first) && own.partition_index(topic) == partition).then_some(own)
     }
 }

@@ -98,6 +98,8 @@ impl Session {
             return Box::pin(self.enqueue_qos2(publish)).await;
         }
 
+        // The `rest` has this flag too, and keeps it even if `publish` loses it.
+        let is_sent_retained = publish.retain;
         self.check_owner()?;
         // Take the chain before the first wait, during which an earlier publish may fail.
         let chain = self.appends().chain(qos);
@@ -128,17 +130,24 @@ impl Session {
         let forwarded = partition.forwarded();
         let (mut append, candidate) = self.encode(publish, &destination, None).await?;
         self.mark_unhurried(&mut append);
-        let count = match forwarded {
-            Some(_) if rest.len() == 0 || !self.connections.core.forwards_bursts() => 1,
-            _ => self.join_burst(&mut append, publish, &destination, rest),
-        };
 
-        // 5. Enqueue.
-        let enqueued = self
-            .connections
-            .publisher
-            .enqueue(&partition, append, candidate, Some(&self.entry))
-            .await;
+        // 5. Enqueue, with as much of the `rest` as can join.
+        let (count, enqueued) = match candidate {
+            Some(candidate) if rest.len() > 0 && forwarded.is_none() => {
+                let first = (&*publish, &destination, candidate);
+                Box::pin(self.enqueue_retained_burst(&partition, append, first, rest)).await
+            }
+            candidate => {
+                let count = match forwarded {
+                    _ if is_sent_retained => 1,
+                    Some(_) if rest.len() == 0 || !self.connections.core.forwards_bursts() => 1,
+                    _ => self.join_burst(&mut append, publish, &destination, rest, None),
+                };
+                let publisher = &self.connections.publisher;
+                let enqueued = publisher.enqueue(&partition, append, candidate, Some(&self.entry));
+                (count, enqueued.await)
+            }
+        };
         let ticket = match enqueued {
             Ok(Enqueued::Append(ticket)) if qos == QoS::AtMostOnce => Ticket::Unacked(ticket),
             Ok(enqueued) => enqueued.into_ticket(None),

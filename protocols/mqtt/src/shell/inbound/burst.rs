@@ -29,7 +29,7 @@ thread_local! {
     static SPARE_TOPIC: Cell<String> = const { Cell::new(String::new()) };
 }
 
-/// One PUBLISH of any kind, or several of QoS 0 or of QoS 1 that are not retained.
+/// One PUBLISH of any kind, or several of QoS 0 or of QoS 1 that have the same RETAIN flag.
 #[derive(Default)]
 pub(crate) struct Burst {
     publishes: VecDeque<InboundPublish>,
@@ -72,11 +72,9 @@ impl Burst {
     /// Whether the packet that begins with `first_byte` is a PUBLISH that may join this burst.
     pub(super) fn takes(&self, first_byte: u8) -> bool {
         self.publishes.back().is_some_and(|last| {
-            let alike = (PacketType::Publish as u8) << 4 | last.qos.bits() << 1;
-            first_byte & !DUP == alike
-                && last.qos != QoS::ExactlyOnce
-                && !last.retain
-                && self.len() < PUBLISHES_MAX
+            let alike =
+                (PacketType::Publish as u8) << 4 | last.qos.bits() << 1 | u8::from(last.retain);
+            first_byte & !DUP == alike && last.qos != QoS::ExactlyOnce && self.len() < PUBLISHES_MAX
         })
     }
 
