@@ -565,9 +565,12 @@ paths:
           description: 'Takes `time_ms` only as a position, as a Kafka consumer does, so older records may follow. Give it with each page.'}
         - {name: cursor, in: query, schema: {type: string}, description: '`next` or `tail` of a page.'}
         - {name: until, in: query, schema: {type: string}, description: '`tail` of a page, at which the read ends.'}
-        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, default: 100},
+          description: 'At most 1000. With `parts`, it has no maximum and no default.'}
         - {name: wait_ms, in: query, schema: {type: integer, minimum: 0, maximum: 30000, default: 0}}
         - {name: bytes_max, in: query, schema: {type: integer, minimum: 0}}
+        - {name: parts, in: query, schema: {type: string},
+          description: 'For many records: the page is bounded by bytes, and is not indented. `all` keeps the `items`. A list of `position`, `mqtt_topic`, `key`, `value` and `decoded`, separated by commas and possibly empty, gives `rows` instead. It excludes `bytes_max`.'}
         - &toOffset {name: to_offset, in: query, schema: {type: integer, minimum: 0},
           description: 'Ends a forward read before this offset. `tail` is then that end, for `until` of later pages.'}
         - &toTime {name: to_time_ms, in: query, schema: {type: integer, minimum: 0},
@@ -613,6 +616,8 @@ paths:
         - *publisher
         - {name: field, in: query, schema: {type: string}, description: Measures this field where it is a number.}
         - {name: step_ms, in: query, schema: {type: integer, minimum: 1}, description: Groups also by steps of time.}
+        - {name: parts, in: query, schema: {type: string, enum: [all]},
+          description: 'The page is bounded by bytes instead of by 5,000 summaries, and is not indented.'}
         - {name: merged, in: query, schema: {type: boolean}, description: All names count as the empty name.}
       responses: &summariseRecords
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/SummaryPage'}}}}
@@ -2140,7 +2145,7 @@ components:
       properties: {node: {type: [integer, 'null']}, set: {type: object, additionalProperties: {type: string}},
         unset: {type: array, items: {type: string}}, dry_run: {type: boolean}}
     ConfigsAltered:
-      description: '`configs` are those of the request, as they are now. `warnings` say which records the new values delete. `notes` name each unset retention that keeps its value, or that does not get the default.'
+      description: '`configs` are those of the request, as they are now. `warnings` say which records the new values delete. `notes` name each unset retention that keeps its value, or that does not get the default, and each node that keeps its own value.'
       type: object
       required: [dry_run, configs, warnings]
       properties: {dry_run: {type: boolean}, configs: {type: array, items: {$ref: '#/components/schemas/Config'}},
@@ -2285,11 +2290,27 @@ components:
       description: Records in offset order within a partition, and merged by timestamp.
       allOf: [{$ref: '#/components/schemas/Scanned'}]
       required: [items]
-      properties: {items: {type: array, items: {$ref: '#/components/schemas/Record'}}}
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Record'}},
+        rows: {type: array, items: {$ref: '#/components/schemas/RecordRow'}, description: 'With a list of `parts`, the records. `items` is then empty.'}}
+    RecordRow:
+      description: >-
+        The `parts` of a record, and the fields that the read asks for, as in a `Record`. A part is absent if it is null,
+        or if the caller may not see it.
+      type: object
+      properties:
+        position: {type: object, required: [topic, partition, offset, timestamp_ms],
+          properties: {topic: {type: string}, partition: {type: integer}, offset: {type: integer}, timestamp_ms: {type: integer}}}
+        mqtt_topic: {type: string}
+        key: {$ref: '#/components/schemas/Binary'}
+        value: {$ref: '#/components/schemas/Binary'}
+        decoded: {$ref: '#/components/schemas/Decoded'}
+        all_fields: {type: object, additionalProperties: {type: string}}
+        fields_guessed: {type: boolean}
+        fields: {type: array, items: {oneOf: [{$ref: '#/components/schemas/Excerpt'}, {type: 'null'}]}}
     SummaryPage:
       allOf: [{$ref: '#/components/schemas/Scanned'}]
       required: [items]
-      properties: {items: {type: array, maxItems: 5000, items: {$ref: '#/components/schemas/Summary'}}}
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Summary'}}}
     Summary:
       description: >-
         Some records of one name and step. `value` is the first 512 bytes of the one at `last_ms`. With `field`, there
@@ -2433,12 +2454,13 @@ components:
     SharedSubscription:
       description: >-
         `waiting` counts unsent and unacknowledged messages in up to 4 MiB of the log; those of QoS 0 only while a member is
-        online. `node` is the coordinator. It and the members are null if the coordinator has not answered.
+        online. `node` is the coordinator. It and the members are null if the coordinator has not answered. `lost` counts the
+        offsets that were deleted unfinished, whether or not they held a matching message. Unless it is 0, `lag_time` has no trend.
       type: object
-      required: [filter, node, online_members, offline_members, waiting, lag_time]
+      required: [filter, node, online_members, offline_members, waiting, lost, lag_time]
       properties: {filter: {type: string}, node: {type: [integer, 'null']}, online_members: {type: [integer, 'null']},
         offline_members: {type: [integer, 'null']}, waiting: {$ref: '#/components/schemas/MessageCount'},
-        lag_time: {$ref: '#/components/schemas/LagTime'}}
+        lost: {type: integer}, lag_time: {$ref: '#/components/schemas/LagTime'}}
     SharedSubscriptionPage:
       allOf: [{$ref: '#/components/schemas/Page'}]
       required: [items]
@@ -2468,7 +2490,8 @@ components:
       description: >-
         A partition that the group has committed in or is assigned. Its lag is null without a commit. In a share group,
         `committed` is the group's start offset, `lag` omits the records that are done, and `member_id` is null.
-        `lost` counts the offsets from the commit to `start_offset`, which were deleted unread.
+        `lost` counts the offsets from the commit to `start_offset`, which were deleted unread. It is an upper bound
+        of the lost records, because an offset may have held a transaction marker.
       type: object
       required: [topic, partition, committed, start_offset, end_offset, lag, lost, lag_time, member_id]
       properties: {topic: {type: string}, partition: {type: integer}, committed: {type: [integer, 'null']},
@@ -2487,6 +2510,7 @@ components:
         - {type: object, additionalProperties: false, required: [set_roles], properties: {set_roles: {$ref: '#/components/schemas/UserRoles'}}}
         - {type: object, additionalProperties: false, required: [remove_user], properties: {remove_user: {$ref: '#/components/schemas/RemoveUser'}}}
         - {type: object, additionalProperties: false, required: [add_ban], properties: {add_ban: {$ref: '#/components/schemas/BanTarget'}}}
+        - {type: object, additionalProperties: false, required: [set_quota], properties: {set_quota: {$ref: '#/components/schemas/Entity'}}}
         - {type: object, additionalProperties: false, required: [drain], properties: {drain: {$ref: '#/components/schemas/Drain'}}}
         - {type: object, additionalProperties: false, required: [add_route], properties: {add_route: {$ref: '#/components/schemas/NewMqttRoute'}}}
         - {type: object, additionalProperties: false, required: [set_link], properties: {set_link: {$ref: '#/components/schemas/LinkOptions'}}}

@@ -39,16 +39,13 @@ struct FoundFields {
 
 /// Adds the fields to a page that was read with `encoding`.
 pub(super) fn add(found: SearchPage<Record>, encoding: Encoding) -> SearchPage<FlatRecord> {
-    let SearchPage { page, condition } = found;
-    let flatten = |record| FlatRecord {
+    found.map(|record| FlatRecord {
         all_fields: fields_of(&record, encoding),
         record,
-    };
-    let page = page.map_items(|records| records.into_iter().map(flatten).collect());
-    SearchPage { page, condition }
+    })
 }
 
-fn fields_of(record: &Record, encoding: Encoding) -> Option<BTreeMap<String, String>> {
+pub(super) fn fields_of(record: &Record, encoding: Encoding) -> Option<BTreeMap<String, String>> {
     let may_be_json = matches!(encoding, Encoding::All | Encoding::Json);
     // The columns of a Protobuf `Struct` have the paths of the shown payload.
     let decoded = record

@@ -45,6 +45,7 @@ mod records;
 mod reply;
 pub mod revocations;
 mod routes;
+pub mod rows;
 mod schemas;
 mod setup;
 pub mod slips;

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use axum::response::Response;
 use mainstem_broker::{
     mqtt_api::PAGE_ITEMS_DEFAULT,
     operator_api::{
-        Encoding, FIELDS_MAX, Grouping, Origin, ReadRecords, Search, Selector, Start, WAIT_MS_MAX,
+        Encoding, FIELDS_MAX, Grouping, Origin, Parts, RECORDS_PAGE_MAX, ReadRecords, Record,
+        Search, SearchPage, Selector, Start, WAIT_MS_MAX,
     },
 };
 use serde::Deserialize;
@@ -14,7 +16,8 @@ use super::{
     all_fields,
     call::Call,
     query::parsed,
-    reply::{Rejection, Reply, as_json},
+    reply::{Rejection, Reply, as_compact_json, as_json},
+    rows::{Row, RowPage},
 };
 
 /// The maximum size of a read's parameters, which fits two cursors with the maximum number of
@@ -51,6 +54,7 @@ struct Query {
     all_fields: Option<String>,
     decode: Option<String>,
     client_id: Option<String>,
+    parts: Option<String>,
     // Only a summary takes the next three parameters.
     field: Option<String>,
     step_ms: Option<String>,
@@ -152,12 +156,14 @@ impl Query {
             condition: self.condition,
             fields: paths.collect(),
             decode: parsed("decode", self.decode)?,
+            parts: parsed("parts", self.parts)?,
         };
+        let default_limit = search.parts.map_or(PAGE_ITEMS_DEFAULT, |_| usize::MAX);
         let read = ReadRecords {
             selector,
             start,
             until: self.until,
-            limit: parsed("limit", self.limit)?.unwrap_or(PAGE_ITEMS_DEFAULT),
+            limit: parsed("limit", self.limit)?.unwrap_or(default_limit),
             bytes_max: parsed("bytes_max", self.bytes_max)?.unwrap_or(usize::MAX),
             search,
         };
@@ -173,6 +179,28 @@ impl Query {
     }
 }
 
+/// Renders a page. With `fields_encoding`, each record also gets all fields of its payload.
+fn render(
+    found: SearchPage<Record>,
+    parts: Option<Parts>,
+    fields_encoding: Option<Encoding>,
+) -> Response {
+    match (parts, fields_encoding) {
+        (None, None) => as_json(&found),
+        (None, Some(encoding)) => as_json(&all_fields::add(found, encoding)),
+        (Some(Parts::ALL), None) => as_compact_json(&found),
+        (Some(Parts::ALL), Some(encoding)) => as_compact_json(&all_fields::add(found, encoding)),
+        (Some(parts), _) => {
+            let rows = found.map(|record| {
+                let fields =
+                    fields_encoding.and_then(|encoding| all_fields::fields_of(&record, encoding));
+                Row::new(record, fields, parts)
+            });
+            as_compact_json(&RowPage::from(rows))
+        }
+    }
+}
+
 pub(super) async fn read(mut call: Call) -> Reply {
     let mut query: Query = call.parameters_within(QUERY_BYTES_MAX).await?;
     if query.field.is_some() || query.step_ms.is_some() || query.merged.is_some() {
@@ -184,8 +212,17 @@ pub(super) async fn read(mut call: Call) -> Reply {
         return invalid("give only one of all_fields and bytes_max");
     }
 
+    if query.parts.is_some() && query.bytes_max.is_some() {
+        return invalid("give only one of parts and bytes_max");
+    }
+
     let end = query.end()?;
     let (mut read, wait) = query.into_read()?;
+    let parts = read.search.parts;
+    if has_all_fields && parts.is_some() {
+        // The paths of a payload's fields can be far larger than the payload.
+        read.limit = read.limit.min(RECORDS_PAGE_MAX);
+    }
     if has_all_fields && matches!(read.search.decode, None | Some(Encoding::Auto)) {
         read.search.decode = Some(Encoding::All);
     }
@@ -209,11 +246,9 @@ pub(super) async fn read(mut call: Call) -> Reply {
         let is_idle = found.page.items.is_empty() && !found.page.more && !left.is_zero();
         if !is_idle || !call.pause(pause).await? {
             found.page.tail = tail.unwrap_or(found.page.tail);
-            let render = move || match fields_encoding {
-                Some(encoding) => as_json(&all_fields::add(found, encoding)),
-                None => as_json(&found),
-            };
-            return call.blocking(render).await;
+            return call
+                .blocking(move || render(found, parts, fields_encoding))
+                .await;
         }
 
         read.start = Start::Cursor(found.page.next);
@@ -245,12 +280,17 @@ pub(super) async fn summary(mut call: Call) -> Reply {
     };
     let end = query.end()?;
     let (mut read, _) = query.into_read()?;
+    let render = match read.search.parts {
+        None => as_json,
+        Some(Parts::ALL) => as_compact_json,
+        Some(_) => return invalid("a summary takes only parts=all"),
+    };
     let tail = stop_at(&call, &mut read, end).await?;
 
     let operator = call.operator()?;
     let mut found = Box::pin(operator.search_summaries(&call.caller, &read, grouping)).await?;
     found.page.tail = tail.unwrap_or(found.page.tail);
-    call.blocking(move || as_json(&found)).await
+    call.blocking(move || render(&found)).await
 }
 
 pub(super) async fn produce(mut call: Call) -> Reply {

@@ -95,12 +95,21 @@ pub(super) fn add_unreachable(
 }
 
 pub(super) fn as_json(body: &impl Serialize) -> Response {
+    json_response(serde_json::to_string_pretty(body))
+}
+
+/// Like [`as_json`] without indentation, for a large response that only a program reads.
+pub(super) fn as_compact_json(body: &impl Serialize) -> Response {
+    json_response(serde_json::to_string(body))
+}
+
+fn json_response(text: serde_json::Result<String>) -> Response {
     let headers = [
         (header::CONTENT_TYPE, "application/json"),
         // A body may hold a generated password.
         (header::CACHE_CONTROL, "no-store"),
     ];
-    match serde_json::to_string_pretty(body) {
+    match text {
         Ok(text) => (headers, text + "\n").into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }

@@ -1,9 +1,10 @@
 //! The HTTP/1 client of the command line, the JWKS download, the login service and the schema registry.
 //!
 //! A request is bounded in time and in response size, and uses its own connection, plain or over
-//! TLS. Only the login service keeps connections open, in a [`pool`]. The client uses no proxy, and
-//! only [`get`] follows redirects.
+//! TLS. Only the login service's [`pool`] and a [`KeptConnection`] keep connections open. The client
+//! uses no proxy, and only [`get`] follows redirects.
 
+mod kept;
 mod pool;
 mod registry;
 
@@ -33,6 +34,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
 pub use self::{
+    kept::KeptConnection,
     pool::login_service,
     registry::{Registered, Registry, RegistryError, RegistryOptions, context_of},
 };
@@ -49,6 +51,12 @@ const REDIRECTS_MAX: usize = 5;
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
 const USER_AGENT: &str = concat!("mainstem/", env!("CARGO_PKG_VERSION"));
+const INVALID_HOST: HttpError = HttpError::Url("the host is no DNS name or IP address");
+
+/// A connection, plain or over TLS.
+trait Transport: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Transport for T {}
 
 /// An HTTP server to send requests to.
 #[derive(Debug, Clone)]
@@ -340,23 +348,35 @@ impl Server {
         mut request: Request<Bytes>,
         bytes_max: usize,
     ) -> Result<Response<Bytes>, HttpError> {
-        let invalid_host = || HttpError::Url("the host is no DNS name or IP address");
-        let (stream, port) = self.connect(env).await.map_err(HttpError::Connect)?;
+        let (stream, port) = self.open(env).await?;
+        self.add_headers(&mut request, port)?;
+        exchange(stream, request, bytes_max).await
+    }
+
+    /// Adds the headers of every request on a connection to `port`.
+    fn add_headers(&self, request: &mut Request<Bytes>, port: u16) -> Result<(), HttpError> {
         let host = match port {
             HTTPS_PORT if self.tls.is_some() => self.host.clone(),
             _ => format!("{}:{port}", self.host),
         };
         let headers = request.headers_mut();
-        headers.insert(header::HOST, host.parse().map_err(|_| invalid_host())?);
+        headers.insert(header::HOST, host.parse().map_err(|_| INVALID_HOST)?);
         headers.insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
+        Ok(())
+    }
+
+    /// Connects, with a TLS handshake if the server has TLS. Returns the connection with its port.
+    async fn open(&self, env: &Env) -> Result<(Box<dyn Transport>, u16), HttpError> {
+        let (stream, port) = self.connect(env).await.map_err(HttpError::Connect)?;
         let Some(config) = &self.tls else {
-            return exchange(stream, request, bytes_max).await;
+            return Ok((Box::new(stream), port));
         };
+
         let name = self.host.trim_matches(['[', ']']).to_owned();
-        let name = ServerName::try_from(name).map_err(|_| invalid_host())?;
+        let name = ServerName::try_from(name).map_err(|_| INVALID_HOST)?;
         let connector = TlsConnector::from(config.clone());
         let stream = connector.connect(name, stream).await;
-        exchange(stream.map_err(handshake_error)?, request, bytes_max).await
+        Ok((Box::new(stream.map_err(handshake_error)?), port))
     }
 
     /// Tries the addresses in order, and returns the first connection that succeeds, with its port.

@@ -19,14 +19,12 @@ use mainstem_env::Env;
 use parking_lot::Mutex;
 use rustls::{
     ClientConfig,
-    pki_types::{CertificateDer, ServerName, pem::PemObject as _},
+    pki_types::{CertificateDer, pem::PemObject as _},
 };
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::TlsConnector;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    HTTP_PORT, HTTPS_PORT, HttpError, Server, Trust, USER_AGENT, Url, handshake_error, response_to,
+    HTTP_PORT, HTTPS_PORT, HttpError, Server, Transport, Trust, USER_AGENT, Url, response_to,
 };
 
 /// An idle connection is not used again after this time, because a firewall may have dropped it silently.
@@ -50,7 +48,8 @@ struct Pool {
     idle: Mutex<Vec<Connection>>,
 }
 
-struct Connection {
+/// A connection that stays open between requests.
+pub(super) struct Connection {
     sender: SendRequest<Full<Bytes>>,
     opened_at: Duration,
     used_at: Duration,
@@ -228,11 +227,7 @@ impl Pool {
     fn take_idle(&self) -> Option<Connection> {
         let now = self.env.now();
         let mut idle = self.idle.lock();
-        idle.retain(|connection| {
-            now < connection.used_at + IDLE_MAX
-                && now < connection.opened_at + AGE_MAX
-                && !connection.sender.is_closed()
-        });
+        idle.retain(|connection| connection.is_usable(now));
         idle.pop()
     }
 
@@ -245,10 +240,9 @@ impl Pool {
         *request.method_mut() = Method::POST;
         *request.uri_mut() = self.url.target.clone();
         *request.headers_mut() = self.headers.clone();
-        let ready = connection.sender.ready().await;
-        ready.map_err(|error| HttpError::Http(error.into()))?;
-        let response = response_to(&mut connection.sender, request, ANSWER_BYTES_MAX).await?;
-        connection.used_at = self.env.now();
+        let response = connection
+            .call(&self.env, request, ANSWER_BYTES_MAX)
+            .await?;
         self.idle.lock().push(connection);
         Ok(response)
     }
@@ -269,39 +263,47 @@ impl Pool {
         let server = Server {
             host: self.url.host.clone(),
             addresses,
-            tls: None,
+            tls: self.tls.clone(),
         };
-        let connected = server.connect(&self.env).await;
-        let (stream, _) = connected.map_err(HttpError::Connect)?;
-        let Some(config) = &self.tls else {
-            return self.open(stream).await;
-        };
-
-        let name = ServerName::try_from(server.host.trim_matches(['[', ']']).to_owned())
-            .map_err(|_| HttpError::Url("the host is no DNS name or IP address"))?;
-        let connector = TlsConnector::from(config.clone());
-        let stream = connector.connect(name, stream).await;
-        self.open(stream.map_err(handshake_error)?).await
+        let (stream, _) = server.open(&self.env).await?;
+        Connection::open(&self.env, stream).await
     }
+}
 
-    async fn open(
-        &self,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    ) -> Result<Connection, HttpError> {
+// === impl Connection ===
+
+impl Connection {
+    pub(super) async fn open(env: &Env, stream: Box<dyn Transport>) -> Result<Self, HttpError> {
         let opened = http1::handshake::<_, Full<Bytes>>(TokioIo::new(stream)).await;
         let (sender, connection) = opened.map_err(|error| HttpError::Http(error.into()))?;
         let close = CancellationToken::new();
-        let now = self.env.now();
+        let now = env.now();
         let driven = close.clone().run_until_cancelled_owned(connection);
         // A connection error also fails the call, so it is ignored here.
-        self.env
-            .spawn("login connection", async move { drop(driven.await) });
-        Ok(Connection {
+        env.spawn("http connection", async move { drop(driven.await) });
+        Ok(Self {
             sender,
             opened_at: now,
             used_at: now,
             _close: close.drop_guard(),
         })
+    }
+
+    pub(super) fn is_usable(&self, now: Duration) -> bool {
+        now < self.used_at + IDLE_MAX && now < self.opened_at + AGE_MAX && !self.sender.is_closed()
+    }
+
+    pub(super) async fn call(
+        &mut self,
+        env: &Env,
+        request: Request<Bytes>,
+        bytes_max: usize,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let ready = self.sender.ready().await;
+        ready.map_err(|error| HttpError::Http(error.into()))?;
+        let response = response_to(&mut self.sender, request, bytes_max).await?;
+        self.used_at = env.now();
+        Ok(response)
     }
 }
 

@@ -26,6 +26,56 @@ pub struct Search {
     pub fields: Vec<String>,
     /// The encoding of payloads. If set, each binary payload is also returned as JSON.
     pub decode: Option<Encoding>,
+    /// If set, pages are bounded by bytes instead of by a number of items, and a record may lack the
+    /// other parts.
+    pub parts: Option<Parts>,
+}
+
+/// The parts of each record that a reader needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Parts(u8);
+
+impl Parts {
+    /// Whole records or summaries.
+    pub const ALL: Self = Self(u8::MAX);
+    /// The Kafka topic, the partition, the offset and the timestamp.
+    pub const POSITION: Self = Self(1);
+    pub const MQTT_TOPIC: Self = Self(1 << 1);
+    pub const KEY: Self = Self(1 << 2);
+    pub const VALUE: Self = Self(1 << 3);
+    pub const DECODED: Self = Self(1 << 4);
+
+    pub fn contains(self, other: Self) -> bool {
+        self.0 & other.0 == other.0
+    }
+}
+
+impl FromStr for Parts {
+    type Err = &'static str;
+
+    fn from_str(list: &str) -> Result<Self, Self::Err> {
+        if list == "all" {
+            return Ok(Self::ALL);
+        }
+
+        let mut parts = Self(0);
+        for name in list.split_terminator(',') {
+            let part = match name.trim() {
+                "position" => Self::POSITION,
+                "mqtt_topic" => Self::MQTT_TOPIC,
+                "key" => Self::KEY,
+                "value" => Self::VALUE,
+                "decoded" => Self::DECODED,
+                _ => {
+                    return Err(
+                        "expected all, or some of position, mqtt_topic, key, value and decoded",
+                    );
+                }
+            };
+            parts.0 |= part.0;
+        }
+        Ok(parts)
+    }
 }
 
 /// A page of records or summaries, with the findings of the read's condition.
@@ -126,6 +176,18 @@ pub struct Summary {
     /// The minimum, maximum, mean and last value of the measured payload field. `None` unless a
     /// field is measured.
     pub numbers: Option<Numbers>,
+}
+
+impl<T> SearchPage<T> {
+    /// Converts each item, and keeps the rest of the page.
+    pub fn map<U>(self, convert: impl FnMut(T) -> U) -> SearchPage<U> {
+        SearchPage {
+            page: self
+                .page
+                .map_items(|items| items.into_iter().map(convert).collect()),
+            condition: self.condition,
+        }
+    }
 }
 
 impl Encoding {

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use hyper::{Method, Request, Response, StatusCode, header};
 use mainstem_admin_api::{api::Failure, query};
 use mainstem_env::Env;
-use mainstem_http_client::{HttpError, Limits, Server};
+use mainstem_http_client::{HttpError, KeptConnection, Limits, Server};
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::runtime::Runtime;
+use tokio::{runtime::Runtime, sync::Mutex};
 
 use super::{
     CommandError, called_node, hints,
@@ -33,6 +33,8 @@ pub(super) struct Client {
     runtime: Runtime,
     target: ConnectionTarget,
     limits: Limits,
+    /// `None` if each request has its own connection.
+    kept: Option<Mutex<KeptConnection>>,
 }
 
 /// Whether requests to `server` leave this machine in clear text.
@@ -86,7 +88,17 @@ impl Client {
                 response_bytes_max: RESPONSE_BYTES_MAX,
                 wait_max: RESPONSE_WAIT_MAX,
             },
+            kept: None,
         })
+    }
+
+    /// Like [`Self::new`], for a command that only reads. Its requests share one connection, and one
+    /// may be sent twice.
+    pub(super) fn for_reads(options: &ConnectionOptions) -> Result<Self, CommandError> {
+        let mut client = Self::new(options)?;
+        let connection = KeptConnection::new(Env::real(), client.target.server.clone());
+        client.kept = Some(Mutex::new(connection));
+        Ok(client)
     }
 
     /// Like [`Self::new`], for requests whose bodies carry passwords or hashes.
@@ -107,6 +119,17 @@ impl Client {
             ));
         }
         Ok(client)
+    }
+
+    /// Returns another client of the same node and login, for another thread.
+    pub(super) fn duplicate(&self) -> Result<Self, CommandError> {
+        let client = Self::of(ConnectionTarget {
+            server: self.target.server.clone(),
+            alternatives: Vec::new(),
+            login: self.target.login.clone(),
+            allow_plaintext: self.target.allow_plaintext,
+        })?;
+        Ok(client.waiting(self.limits.wait_max))
     }
 
     /// Sets the timeout of each request.
@@ -217,10 +240,12 @@ impl Client {
             .body(Bytes::from(body))
             .map_err(|error| CommandError::Encode(error.to_string()))?;
 
-        let response = self.runtime.block_on(async {
-            let env = Env::real();
-            self.target.server.send(&env, request, self.limits).await
-        });
+        let response = match &self.kept {
+            Some(kept) => {
+                self.block_on(async { kept.lock().await.send(request, self.limits).await })
+            }
+            None => self.block_on(self.target.server.send(&Env::real(), request, self.limits)),
+        };
         response.map_err(|error| self.failed(&error, is_post))
     }
 

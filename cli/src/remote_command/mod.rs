@@ -32,6 +32,7 @@ mod offset_gap;
 mod options;
 mod origin;
 mod output;
+mod parts;
 mod password_file;
 pub(crate) mod profile;
 mod progress;

@@ -43,7 +43,7 @@ use self::{
     range::{RangeEnd, selected_times_ms},
     scan::{Budget, Scan, ScanError},
     tally::Tally,
-    view::Viewer,
+    view::{OVERHEAD_BYTES, Viewer},
 };
 use super::{
     Operator,
@@ -78,6 +78,9 @@ const SCAN_WAIT: Duration = Duration::from_secs(10);
 const SEARCH_TIME: Duration = Duration::from_secs(1);
 /// The maximum number of record summaries, each for one topic name and time step, in a page.
 const SUMMARIES_MAX: usize = 5_000;
+/// The size limit of a page of summaries that is bounded by bytes. A reader gets a name's summary
+/// once for each page, so a page should have room for a whole fleet.
+const SUMMARIES_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of unavailable partitions that a page names.
 const UNAVAILABLE_MAX: usize = 100;
 
@@ -99,7 +102,10 @@ fn merge(scans: &mut [Scan], direction: Direction, limit: usize, floor_ms: i64) 
             Direction::Forward => time_ms,
             Direction::Backward => time_ms.saturating_neg(),
         };
-        Some((time, scan.found.is_empty()))
+        // A page of few records goes on with the other partitions' records of the same time. A page
+        // that is bounded by bytes always ends this way, and so keeps the order of the partitions.
+        let yields = scan.found.is_empty() && scan.viewer.probe.parts.is_none();
+        Some((time, yields))
     };
     let mut heads: BinaryHeap<_> = scans
         .iter()
@@ -121,6 +127,40 @@ fn merge(scans: &mut [Scan], direction: Direction, limit: usize, floor_ms: i64) 
         heads.extend(key(&scans[place]).map(|key| Reverse((key, place))));
     }
     records
+}
+
+/// Returns the budget of each of `shares` scans for a page of at most `limit` records.
+fn budget_of(probe: &Probe, limit: usize, shares: usize, until: Duration) -> Budget {
+    let by_count = Budget {
+        records: (limit.saturating_mul(4) / shares)
+            .max(SCAN_RECORDS_MIN)
+            .min(limit),
+        bytes: (SCANNED_BYTES / shares).clamp(SCAN_BYTES.0, SCAN_BYTES.1),
+        kept_bytes_max: usize::MAX,
+        until,
+    };
+
+    match (&probe.grouping, probe.parts) {
+        (None, None) => by_count,
+        (None, Some(_)) => {
+            let kept_bytes_max = PAGE_BYTES_MAX / shares;
+            Budget {
+                records: by_count.records.min(kept_bytes_max / OVERHEAD_BYTES),
+                kept_bytes_max,
+                ..by_count
+            }
+        }
+        (Some(_), None) => Budget {
+            records: SUMMARIES_MAX / shares,
+            ..by_count
+        },
+        (Some(_), Some(_)) => Budget {
+            records: usize::MAX,
+            bytes: SCANNED_BYTES / shares,
+            kept_bytes_max: SUMMARIES_BYTES_MAX / shares,
+            until,
+        },
+    }
 }
 
 /// Returns an upper bound on the timestamps in the partitions that a backward page had no room to
@@ -182,7 +222,7 @@ impl Operator {
         caller: &Caller,
         read: &ReadRecords,
     ) -> Result<SearchPage<Record>, Error> {
-        if !(1..=RECORDS_PAGE_MAX).contains(&read.limit) {
+        if read.limit == 0 || (read.limit > RECORDS_PAGE_MAX && read.search.parts.is_none()) {
             let text = format!("the limit must be from 1 to {RECORDS_PAGE_MAX}");
             return Err(Error::Invalid(text));
         }
@@ -427,20 +467,11 @@ impl Operator {
         due.sort_by_key(|(viewer, _)| Reverse(cursor.newest_ms(viewer.id)));
         due.truncate(SCANS_MAX);
 
-        let shares = due.len().max(1);
-        let records = if viewers
-            .first()
-            .is_some_and(|viewer| viewer.probe.grouping.is_some())
-        {
-            SUMMARIES_MAX / shares
-        } else {
-            (4 * limit / shares).max(SCAN_RECORDS_MIN).min(limit)
+        let Some((first, _)) = due.first() else {
+            return Vec::new();
         };
-        let budget = Budget {
-            records,
-            until: self.core().env.now() + SEARCH_TIME,
-            bytes: (SCANNED_BYTES / shares).clamp(SCAN_BYTES.0, SCAN_BYTES.1),
-        };
+        let until = self.core().env.now() + SEARCH_TIME;
+        let budget = budget_of(&first.probe, limit, due.len(), until);
 
         let deadline = self.core().env.now() + SCAN_WAIT;
         let mut work = Vec::with_capacity(due.len());
@@ -518,6 +549,7 @@ impl Operator {
             bounds,
             budget,
             found: VecDeque::new(),
+            found_bytes: 0,
             tally: Tally::default(),
             began: position,
             position,

@@ -3,7 +3,7 @@
 use mainstem_broker_core::query::common::Error;
 
 use super::{condition::Condition, fields::Fields};
-use crate::operator::api::{ConditionReport, Encoding, FIELDS_MAX, Grouping, Search};
+use crate::operator::api::{ConditionReport, Encoding, FIELDS_MAX, Grouping, Parts, Search};
 
 /// The maximum size of a search text or a field path.
 const TERM_BYTES_MAX: usize = 256;
@@ -16,6 +16,8 @@ pub(super) struct Probe {
     condition: Option<Condition>,
     pub(super) fields: Vec<String>,
     pub(super) encoding: Option<Encoding>,
+    /// If set, only bytes and time bound a page.
+    pub(super) parts: Option<Parts>,
     /// If set, records are summarised instead of listed.
     pub(super) grouping: Option<Grouping>,
 }
@@ -45,6 +47,7 @@ impl Probe {
             condition: condition.transpose()?,
             fields: search.fields.clone(),
             encoding: search.decode,
+            parts: search.parts,
             grouping,
         })
     }

@@ -77,6 +77,8 @@ pub(super) struct Budget {
     /// The bytes that the scan may still spend, counting both decompressed batches and kept
     /// records.
     pub(super) bytes: usize,
+    /// The size of the kept records or summaries at which the scan ends.
+    pub(super) kept_bytes_max: usize,
     /// The time after which a search or a summary that has made progress starts no further read of
     /// the partition.
     pub(super) until: Duration,
@@ -90,6 +92,8 @@ pub(super) struct Scan {
     pub(super) budget: Budget,
     /// The matching records that the scan has found, in the order of reading.
     pub(super) found: VecDeque<SizedRecord>,
+    /// The size of all records that the scan has added to `found`.
+    pub(super) found_bytes: usize,
     /// The counts and statistics of the matching records, used instead of `found` when the read
     /// summarises records.
     pub(super) tally: Tally,
@@ -135,7 +139,9 @@ impl Scan {
     }
 
     fn is_spent(&self) -> bool {
-        self.budget.records == 0 || self.budget.bytes == 0
+        self.budget.records == 0
+            || self.budget.bytes == 0
+            || self.found_bytes + self.tally.bytes >= self.budget.kept_bytes_max
     }
 
     /// Scans the partition for matching records, until the end of the partition or of the scan's
@@ -471,7 +477,16 @@ impl Scan {
             let shown = self.viewer.show(record, is_mqtt);
             self.budget.records -= 1;
             self.budget.bytes = self.budget.bytes.saturating_sub(shown.bytes);
+            self.found_bytes += shown.bytes;
             self.found.push_back(shown);
+
+            // A page that is bounded by bytes may have more records than can be decoded in time.
+            if self.viewer.probe.parts.is_some()
+                && self.found.len().is_multiple_of(RECORDS_PER_TIME_CHECK)
+                && core.env.now() >= self.budget.until
+            {
+                self.budget.records = 0;
+            }
             if self.is_spent() {
                 self.position = self.direction.past(record.offset);
                 self.reached_ms = Some(record.timestamp.0);

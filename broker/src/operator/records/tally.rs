@@ -1,6 +1,9 @@
 //! Aggregates the records of one scan by name and time step. The module does no I/O.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
 
 use mainstem_record::RecordView;
 use mainstem_sparkplug::Birth;
@@ -15,9 +18,17 @@ use crate::operator::api::{Encoding, Figure, Grouping, Numbers, Summary};
 /// The maximum bytes that a summary of records keeps of the latest value, and of a record key that
 /// serves as the summary's name.
 const KEPT_BYTES_MAX: usize = 512;
+/// The estimated bytes of JSON that each summary adds to a page, beyond its name and value.
+const OVERHEAD_BYTES: usize = 192;
 
 #[derive(Default)]
-pub(super) struct Tally(BTreeMap<String, BTreeMap<i64, Group>>);
+pub(super) struct Tally {
+    /// The groups by name and time step. A group is boxed, because most names have only one, and a
+    /// map's smallest node has room for eleven.
+    groups: HashMap<String, BTreeMap<i64, Box<Group>>>,
+    /// The approximate size of the summaries' JSON.
+    pub(super) bytes: usize,
+}
 
 #[derive(Default)]
 struct Group {
@@ -76,18 +87,28 @@ impl Tally {
             ));
         }
 
-        let steps = match self.0.get_mut(name.as_str()) {
+        let steps = match self.groups.get_mut(name.as_str()) {
             Some(steps) => steps,
-            None => self.0.entry(name.clone()).or_default(),
+            None => self.groups.entry(name.clone()).or_default(),
         };
         let group = steps.entry(time_ms).or_default();
+        self.bytes -= group.start.len();
         group.add(viewer, record, is_mqtt, measured);
-        (group.count == 1).then_some(name.len())
+        self.bytes += group.start.len();
+        if group.count > 1 {
+            return None;
+        }
+
+        self.bytes += OVERHEAD_BYTES + name.len();
+        Some(name.len())
     }
 
     pub(super) fn finish(self, viewer: &Viewer, summaries: &mut Vec<Summary>) {
         let requested = viewer.probe.encoding.unwrap_or(Encoding::Auto);
-        for (name, steps) in self.0 {
+        let mut groups = Vec::from_iter(self.groups);
+        groups.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+
+        for (name, steps) in groups {
             for (time_ms, group) in steps {
                 let is_whole = group.bytes == Some(group.start.len());
                 let stored = Stored {

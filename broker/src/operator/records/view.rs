@@ -16,10 +16,10 @@ use super::{
     probe::Probe,
     text::{contains, contains_escaped, is_json_text},
 };
-use crate::operator::api::{Decoded, Encoding, Excerpt, HEADERS_MAX, KafkaView, Record};
+use crate::operator::api::{Decoded, Encoding, Excerpt, HEADERS_MAX, KafkaView, Parts, Record};
 
 /// The estimated bytes of JSON that each record and each header adds to a page, beyond its content.
-const OVERHEAD_BYTES: usize = 256;
+pub(super) const OVERHEAD_BYTES: usize = 256;
 
 /// Selects the records of one partition that match an admin API read, and converts each to the
 /// Kafka and MQTT views that the caller may see.
@@ -224,19 +224,23 @@ impl Viewer {
         (excerpts, is_guessed)
     }
 
+    /// Converts a record, and leaves out the costly parts that the read does not need.
     pub(super) fn show(&self, record: &RecordView<'_>, is_mqtt: bool) -> SizedRecord {
+        let parts = self.probe.parts.unwrap_or(Parts::ALL);
+        let headers_max = if parts == Parts::ALL { HEADERS_MAX } else { 0 };
+
         let mut bytes = OVERHEAD_BYTES;
         let mut cut = |whole: &[u8]| {
             bytes += whole.len().min(self.bytes_max);
             excerpt(whole, self.bytes_max)
         };
         let value = Stored::of(record, is_mqtt).map(|stored| cut(self.shown_value(stored)));
-        let kafka = self.has_kafka.then(|| {
+        let kafka = (self.has_kafka && parts.contains(Parts::KEY)).then(|| {
             let key = record.key.map(&mut cut);
             let headers = record
                 .headers
                 .iter()
-                .take(HEADERS_MAX)
+                .take(headers_max)
                 .map(|(name, value)| (cut(name), value.map(&mut cut)));
             KafkaView {
                 key,
@@ -246,8 +250,9 @@ impl Viewer {
         });
 
         let mut name = String::new();
-        let is_named = self.mqtt_name(record, is_mqtt, &mut name);
-        bytes += name.len() + record.headers.len().min(HEADERS_MAX) * OVERHEAD_BYTES;
+        let is_named =
+            parts.contains(Parts::MQTT_TOPIC) && self.mqtt_name(record, is_mqtt, &mut name);
+        bytes += name.len() + record.headers.len().min(headers_max) * OVERHEAD_BYTES;
         if is_named {
             // MQTT properties are never truncated.
             let size =

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mainstem_admin_api::all_fields::FlatRecord;
+use mainstem_admin_api::rows::Row;
 use mainstem_broker::mqtt_api::Binary;
 use mainstem_process::escape;
 
@@ -66,19 +66,14 @@ impl FieldColumns<'_> {
     }
 
     /// Returns a record's cell for each heading, and notes the missing fields for [`Self::warn`].
-    pub(super) fn cells(&mut self, found: &FlatRecord) -> Vec<Option<Binary>> {
+    pub(super) fn cells(&mut self, found: &Row) -> Vec<Option<Binary>> {
         match self {
             Self::Named { seen, .. } => {
-                let cells = found
-                    .record
-                    .fields
-                    .iter()
-                    .enumerate()
-                    .map(|(index, field)| {
-                        let content = field.as_ref()?.content.clone();
-                        seen.insert(index);
-                        Some(content)
-                    });
+                let cells = found.fields.iter().enumerate().map(|(index, field)| {
+                    let content = field.as_ref()?.content.clone();
+                    seen.insert(index);
+                    Some(content)
+                });
                 cells.collect()
             }
             Self::All { paths, incomplete } => {

@@ -1,14 +1,11 @@
 //! Formats the records that a search has found, one line for each.
 
-use mainstem_admin_api::all_fields::FlatRecord;
-use mainstem_broker::{
-    mqtt_api::Binary,
-    operator_api::{Excerpt, Record},
-};
+use mainstem_admin_api::rows::Row;
+use mainstem_broker::mqtt_api::Binary;
 use mainstem_process::escape;
 
 use super::columns::{COLUMNS, FieldColumns, GUESSED};
-use crate::remote_command::{CommandError, csv, decoding, listing, output};
+use crate::remote_command::{csv, decoding, listing, output, parts};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Layout {
@@ -23,6 +20,13 @@ pub(super) enum Layout {
     Pairs,
 }
 
+/// A record that a search has found.
+pub(super) struct Found {
+    pub(super) row: Row,
+    /// The whole record as a line of JSON. Empty unless the layout is [`Layout::Json`].
+    pub(super) json: String,
+}
+
 pub(super) struct LineFormat {
     layout: Layout,
     /// The [`COLUMNS`], the fields and `value`.
@@ -32,19 +36,19 @@ pub(super) struct LineFormat {
 }
 
 /// Returns a record's cells: the [`COLUMNS`], the requested fields and the payload.
-fn cells(record: Record, fields: Vec<Option<Binary>>) -> Vec<Binary> {
+fn cells(record: Row, fields: Vec<Option<Binary>>) -> Vec<Binary> {
+    let position = record.position.unwrap_or_default();
     let place = [
-        listing::time(Some(record.timestamp_ms).filter(|ms| *ms >= 0)),
-        record.topic,
-        record.partition.to_string(),
-        record.offset.to_string(),
-        record.mqtt.map(|mqtt| mqtt.topic).unwrap_or_default(),
+        listing::time(Some(position.timestamp_ms).filter(|ms| *ms >= 0)),
+        position.topic,
+        position.partition.to_string(),
+        position.offset.to_string(),
+        record.mqtt_topic.unwrap_or_default(),
     ];
-    let content = |part: Option<Excerpt>| part.map(|excerpt| excerpt.content);
-    let key = content(record.kafka.and_then(|kafka| kafka.key));
-    let value = content(record.decoded.map(|payload| payload.json).or(record.value));
+    let decoded = record.decoded.map(|payload| payload.json.content);
+    let value = decoded.or(record.value);
 
-    let contents = [key].into_iter().chain(fields).chain([value]);
+    let contents = [record.key].into_iter().chain(fields).chain([value]);
     let contents = contents.map(|cell| cell.unwrap_or_else(|| Binary::Text(String::new())));
     place
         .map(Binary::Text)
@@ -66,6 +70,21 @@ fn escaped_for_terminal(row: String) -> String {
         escape::line(&row)
     } else {
         row
+    }
+}
+
+impl Layout {
+    /// Returns the parts of a record that are printed. Returns `None` for a table, which has one
+    /// small page.
+    pub(super) fn parts(self) -> Option<&'static str> {
+        match self {
+            Self::Json => Some(parts::ALL),
+            Self::Csv { is_decoded: false } => Some("position,mqtt_topic,key,value"),
+            Self::Csv { is_decoded: true } | Self::Pairs => {
+                Some("position,mqtt_topic,key,value,decoded")
+            }
+            Self::Table => None,
+        }
     }
 }
 
@@ -99,20 +118,16 @@ impl LineFormat {
         Some(header)
     }
 
-    pub(super) fn line(
-        &self,
-        fields: Vec<Option<Binary>>,
-        found: FlatRecord,
-    ) -> Result<String, CommandError> {
-        Ok(match self.layout {
-            Layout::Json => listing::json(&found)?,
-            Layout::Csv { is_decoded } => self.csv_row(fields, found.record, is_decoded),
-            Layout::Table => self.table_row(fields, found.record),
-            Layout::Pairs => self.pairs(fields, found.record),
-        })
+    pub(super) fn line(&self, fields: Vec<Option<Binary>>, found: Found) -> String {
+        match self.layout {
+            Layout::Json => found.json,
+            Layout::Csv { is_decoded } => self.csv_row(fields, found.row, is_decoded),
+            Layout::Table => self.table_row(fields, found.row),
+            Layout::Pairs => self.pairs(fields, found.row),
+        }
     }
 
-    fn csv_row(&self, fields: Vec<Option<Binary>>, mut record: Record, is_decoded: bool) -> String {
+    fn csv_row(&self, fields: Vec<Option<Binary>>, mut record: Row, is_decoded: bool) -> String {
         record
             .decoded
             .take_if(|payload| !is_decoded || payload.encoding.is_guess());
@@ -125,7 +140,7 @@ impl LineFormat {
         escaped_for_terminal(csv::row(&cells))
     }
 
-    fn pairs(&self, fields: Vec<Option<Binary>>, mut record: Record) -> String {
+    fn pairs(&self, fields: Vec<Option<Binary>>, mut record: Row) -> String {
         decoding::mark_or_remove_guess(&mut record.decoded);
 
         let mark = record.fields_guessed.then(|| format!("{GUESSED}=true"));
@@ -136,7 +151,7 @@ impl LineFormat {
 
     /// The requested fields and the payload come first, because a table that is too wide loses its
     /// last columns.
-    fn table_row(&self, mut fields: Vec<Option<Binary>>, mut record: Record) -> String {
+    fn table_row(&self, mut fields: Vec<Option<Binary>>, mut record: Row) -> String {
         decoding::mark_or_remove_guess(&mut record.decoded);
         if record.fields_guessed {
             for field in fields.iter_mut().flatten() {

@@ -11,15 +11,20 @@ mod tree;
 use std::ops::ControlFlow;
 
 use clap::Args;
-use mainstem_broker::operator_api::{Origin, SearchPage};
+use mainstem_broker::operator_api::{Origin, SearchPage, Summary};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use self::condition::Where;
 pub(crate) use self::{plot::PlotArguments, search::SearchArguments, tree::TreeArguments};
-use super::{CommandError, client::Client, decoding, origin, output, progress::ProgressLines};
+use super::{
+    CommandError, client::Client, decoding, origin, output, parts::WantedParts,
+    progress::ProgressLines,
+};
 
 const SUMMARY_PATH: &str = "/api/v1/records/summary";
+/// `--scan-max` is checked between pages, so pages are small once it is this many records away.
+const SCAN_MARGIN: u64 = 500_000;
 
 /// The flags that name the topic, partition or MQTT topic filter to read.
 #[derive(Debug, Args)]
@@ -72,16 +77,46 @@ impl Source {
 }
 
 impl Reading {
-    /// Fetches all pages up to `--to` or the current end. `each` receives the items of each page, and
-    /// may change the query for the next page.
-    ///
-    /// Returns the cursor of the end. A query that has this cursor as `until` reads the same records
-    /// again, without repeating the warnings.
-    fn pages<T: DeserializeOwned>(
+    /// Requests one page, with the payloads decoded if they are shown that way.
+    fn look_up<T: DeserializeOwned>(
         &self,
         client: &Client,
         path: &str,
+        query: &Value,
+    ) -> Result<T, CommandError> {
+        let shown = self
+            .decode
+            .as_deref()
+            .or(output::has_tables().then_some("auto"));
+        match shown {
+            Some(encoding) => decoding::look_up(client, path, query, encoding),
+            None => client.look_up(path, query),
+        }
+    }
+
+    /// Fetches all pages of summaries, as [`Self::pages`] does.
+    fn summaries(
+        &self,
+        client: &Client,
+        parts: &WantedParts,
+        query: Value,
+        each: impl FnMut(Vec<Summary>, &mut Value) -> Result<ControlFlow<()>, CommandError>,
+    ) -> Result<Value, CommandError> {
+        let fetch = |query: &Value| self.look_up(client, SUMMARY_PATH, query);
+        self.pages(parts, query, None, fetch, each)
+    }
+
+    /// Fetches all pages up to `--to` or the current end, each with at most `limit` records. `each`
+    /// receives the items of each page, and may change the query for the next page.
+    ///
+    /// Returns the cursor of the end. A query that has this cursor as `until` reads the same records
+    /// again, without repeating the warnings.
+    fn pages<T>(
+        &self,
+        parts: &WantedParts,
         mut query: Value,
+        limit: Option<u64>,
+        fetch: impl Fn(&Value) -> Result<SearchPage<T>, CommandError>,
         mut each: impl FnMut(Vec<T>, &mut Value) -> Result<ControlFlow<()>, CommandError>,
     ) -> Result<Value, CommandError> {
         let (start, place) = match self.from {
@@ -100,18 +135,14 @@ impl Reading {
         let mut condition = Where::of(&self.conditions)?;
         query["where"] = json!(condition.as_ref().map(|condition| &condition.text));
         query["decode"] = json!("auto");
-        let shown = self
-            .decode
-            .as_deref()
-            .or(output::has_tables().then_some("auto"));
 
         let mut scanned = 0_u64;
         let mut progress = ProgressLines::new();
         loop {
-            let found: SearchPage<T> = match shown {
-                Some(encoding) => decoding::look_up(client, path, &query, encoding)?,
-                None => client.look_up(path, &query)?,
-            };
+            if self.scan_max.saturating_sub(scanned) < SCAN_MARGIN {
+                parts.clear();
+            }
+            let found = parts.request(&query, limit, &fetch)?;
             let page = found.page;
             if query["until"].is_null() {
                 query["until"] = json!(page.tail);

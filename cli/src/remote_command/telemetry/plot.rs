@@ -7,9 +7,10 @@ use mainstem_broker::operator_api::{Figure, Numbers, Summary};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{Reading, SUMMARY_PATH, Source};
+use super::{Reading, Source};
 use crate::remote_command::{
     CommandError, client::Client, csv, listing, options::ConnectionOptions, output,
+    parts::WantedParts,
 };
 
 /// The length of the bar for the greatest mean, in characters.
@@ -175,7 +176,7 @@ impl PlotArguments {
             return Err(CommandError::Usage(text.to_owned()));
         }
 
-        let client = Client::new(options)?;
+        let client = Client::for_reads(options)?;
         let mut query = self.source.query();
         query["field"] = json!(self.field);
         query["merged"] = json!("true");
@@ -204,7 +205,9 @@ impl PlotArguments {
                 query["step_ms"] = json!(series.step_ms.to_string());
                 Ok(ControlFlow::Continue(()))
             };
-        let read = self.reading.pages(&client, SUMMARY_PATH, query, each);
+        // The step grows between pages, so small pages reach the final step with less work.
+        let parts = WantedParts::new(None);
+        let read = self.reading.summaries(&client, &parts, query, each);
 
         let points: Vec<_> = series
             .steps

@@ -3,18 +3,29 @@
 use std::{collections::BTreeSet, io::Write, ops::ControlFlow, process::ExitCode};
 
 use clap::Args;
-use mainstem_admin_api::all_fields::{ALL_FIELDS_MAX, FlatRecord};
-use mainstem_broker::operator_api::RECORDS_PAGE_MAX;
+use mainstem_admin_api::{
+    all_fields::{ALL_FIELDS_MAX, FlatRecord},
+    rows::{Row, RowPage},
+};
+use mainstem_broker::operator_api::{Parts, SearchPage};
 use serde_json::{Value, json};
 
 use super::{
     Reading, Source,
     columns::FieldColumns,
-    lines::{Layout, LineFormat},
+    lines::{Found, Layout, LineFormat},
 };
 use crate::remote_command::{
-    CommandError, client::Client, listing, options::ConnectionOptions, output, readable, table,
+    CommandError,
+    client::Client,
+    listing,
+    options::ConnectionOptions,
+    output,
+    parts::{self, WantedParts},
+    readable, table,
 };
+
+const RECORDS_PATH: &str = "/api/v1/records";
 
 #[derive(Debug, Args)]
 pub(crate) struct SearchArguments {
@@ -52,7 +63,7 @@ impl SearchArguments {
                 "--all-fields needs --csv or --json".to_owned(),
             ));
         }
-        let client = Client::new(options)?;
+        let client = Client::for_reads(options)?;
         let mut query = self.source.query();
         let columns = self.columns(&client, &mut query)?;
         listing::print(|out| self.print(options, &client, query, columns, out))
@@ -76,8 +87,9 @@ impl SearchArguments {
         query["all_fields"] = json!("true");
         let mut paths = self.csv.then(BTreeSet::new);
         if let Some(paths) = &mut paths {
-            query["until"] = self.read(client, query.clone(), &mut |records| {
-                for fields in records.into_iter().filter_map(|found| found.all_fields) {
+            // The header needs no part of a record besides its fields.
+            query["until"] = self.read(client, query.clone(), Some(""), &mut |records| {
+                for fields in records.into_iter().filter_map(|found| found.row.all_fields) {
                     paths.extend(fields.into_keys());
                 }
                 if paths.len() > ALL_FIELDS_MAX {
@@ -96,17 +108,21 @@ impl SearchArguments {
         })
     }
 
-    /// Passes the pages of the first `--count` records to `each`. Returns the cursor of the end.
+    /// Passes the pages of the first `--count` records to `each`, with at least the parts `names` of
+    /// each record. Returns the cursor of the end.
     fn read(
         &self,
         client: &Client,
-        mut query: Value,
-        each: &mut dyn FnMut(Vec<FlatRecord>) -> Result<(), CommandError>,
+        query: Value,
+        names: Option<&'static str>,
+        each: &mut dyn FnMut(Vec<Found>) -> Result<(), CommandError>,
     ) -> Result<Value, CommandError> {
-        let mut left = usize::try_from(self.count.unwrap_or(u64::MAX)).unwrap_or(usize::MAX);
-        query["limit"] = json!(left.min(RECORDS_PAGE_MAX).to_string());
+        let count = self.count.unwrap_or(u64::MAX);
+        let mut left = usize::try_from(count).unwrap_or(usize::MAX);
+        let parts = WantedParts::new(names);
+        let fetch = |query: &Value| self.fetch(client, query, names == Some(parts::ALL));
         self.reading
-            .pages(client, "/api/v1/records", query, |mut records, _| {
+            .pages(&parts, query, Some(count), fetch, |mut records, _| {
                 records.truncate(left);
                 left -= records.len();
                 each(records)?;
@@ -116,6 +132,35 @@ impl SearchArguments {
                     ControlFlow::Continue(())
                 })
             })
+    }
+
+    fn fetch(
+        &self,
+        client: &Client,
+        query: &Value,
+        needs_json: bool,
+    ) -> Result<SearchPage<Found>, CommandError> {
+        if parts::has_rows(query) {
+            let rows: RowPage = self.reading.look_up(client, RECORDS_PATH, query)?;
+            return Ok(SearchPage::<Row>::from(rows).map(|row| Found {
+                row,
+                json: String::new(),
+            }));
+        }
+
+        let found: SearchPage<FlatRecord> = self.reading.look_up(client, RECORDS_PATH, query)?;
+        let mut lines = Vec::new();
+        if needs_json {
+            for record in &found.page.items {
+                lines.push(listing::json(record)?);
+            }
+        }
+
+        let mut lines = lines.into_iter();
+        Ok(found.map(|flat| Found {
+            row: Row::new(flat.record, flat.all_fields, Parts::ALL),
+            json: lines.next().unwrap_or_default(),
+        }))
     }
 
     fn print(
@@ -141,11 +186,11 @@ impl SearchArguments {
 
         let mut printed = 0;
         let mut header = format.header();
-        self.read(client, query, &mut |records| {
+        self.read(client, query, layout.parts(), &mut |records| {
             let mut lines = records
                 .into_iter()
-                .map(|found| format.line(columns.cells(&found), found))
-                .collect::<Result<Vec<_>, _>>()?;
+                .map(|found| format.line(columns.cells(&found.row), found))
+                .collect::<Vec<_>>();
             printed += lines.len();
             if layout == Layout::Table {
                 // Each page is a separate table, so that a match appears as soon as the node finds

@@ -7,9 +7,14 @@ use mainstem_broker::operator_api::Summary;
 use mainstem_process::escape;
 use serde_json::{Value, json};
 
-use super::{Reading, SUMMARY_PATH};
+use super::Reading;
 use crate::remote_command::{
-    CommandError, client::Client, decoding, listing, options::ConnectionOptions, output,
+    CommandError,
+    client::Client,
+    decoding, listing,
+    options::ConnectionOptions,
+    output,
+    parts::{self, WantedParts},
 };
 
 /// The memory limit for collected topics. The command stops at the page that exceeds the limit.
@@ -44,7 +49,7 @@ impl TreeArguments {
         &self,
         options: &ConnectionOptions,
     ) -> Result<ExitCode, CommandError> {
-        let client = Client::new(options)?;
+        let client = Client::for_reads(options)?;
         let query = json!({ "filter": self.filter });
 
         let mut topics = BTreeMap::<String, Summary>::new();
@@ -71,7 +76,8 @@ impl TreeArguments {
                 }
                 Ok(ControlFlow::Continue(()))
             };
-        let read = self.reading.pages(&client, SUMMARY_PATH, query, each);
+        let parts = WantedParts::new(Some(parts::ALL));
+        let read = self.reading.summaries(&client, &parts, query, each);
 
         let mut topics: Vec<_> = topics.into_values().collect();
         if !options.json {

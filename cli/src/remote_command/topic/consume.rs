@@ -8,8 +8,10 @@ use std::{
 
 use clap::Args;
 use hyper::StatusCode;
-use mainstem_broker::operator_api::{Origin, RECORDS_PAGE_MAX, RecordPage, Unavailable};
+use mainstem_admin_api::rows::{Row, RowPage};
+use mainstem_broker::operator_api::{Origin, RecordPage, SearchPage, Unavailable};
 use mainstem_env::Env;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{
@@ -17,7 +19,12 @@ use super::{
     last::{self, Begin},
 };
 use crate::remote_command::{
-    CommandError, client::Client, decoding, listing, options::ConnectionOptions, origin, output,
+    CommandError,
+    client::Client,
+    decoding, listing,
+    options::ConnectionOptions,
+    origin, output,
+    parts::{self, WantedParts},
 };
 
 /// The longest wait for new records in one request.
@@ -118,6 +125,15 @@ fn parameters_of(origin: Origin) -> Value {
     }
 }
 
+/// Replaces each record of a page by the bytes to print.
+fn rendered<T>(
+    mut page: RecordPage<T>,
+    render: impl Fn(T) -> Result<Vec<u8>, CommandError>,
+) -> Result<RecordPage<Vec<u8>>, CommandError> {
+    let records = page.items.drain(..).map(render).collect::<Result<_, _>>()?;
+    Ok(page.map_items(|_| records))
+}
+
 impl SubscribeArguments {
     pub(in crate::remote_command) fn run(
         &self,
@@ -144,7 +160,7 @@ impl ConsumeArguments {
         let is_terminal = io::stdout().is_terminal();
         let is_mqtt = self.filter.is_some();
         let format = self.format.format(options.json, is_terminal, is_mqtt)?;
-        let client = Client::new(options)?;
+        let client = Client::for_reads(options)?;
         listing::print(|out| self.read(&client, &format, out))
     }
 
@@ -158,7 +174,9 @@ impl ConsumeArguments {
         let is_following = self.follow || self.from == Begin::At(Origin::Latest);
         let env = Env::real();
         let count = self.count.unwrap_or(u64::MAX);
-        let (mut printed, mut start) = self.begin(client, format, out)?;
+        let parts = WantedParts::new(format.parts());
+        let fetch = |start, limit| self.fetch(client, &parts, start, limit, format);
+        let (mut printed, mut start) = self.begin(fetch, out)?;
         if printed == count {
             return Ok(());
         }
@@ -168,11 +186,11 @@ impl ConsumeArguments {
         let mut stalled_since = None;
         let mut is_waiting = false;
         loop {
-            let limit = (count - printed).min(RECORDS_PAGE_MAX as u64);
-            let page = self.fetch(client, start, limit, format)?;
+            let limit = count - printed;
+            let page = fetch(start, limit)?;
             let is_idle = page.items.is_empty() && !page.more;
-            for record in page.items.into_iter().take(limit as usize) {
-                format.write(record, out)?;
+            for (record, _) in page.items.iter().zip(0..limit) {
+                out.write_all(record).map_err(CommandError::Output)?;
                 printed += 1;
             }
             out.flush().map_err(CommandError::Output)?;
@@ -225,8 +243,7 @@ impl ConsumeArguments {
     /// parameters for the next page.
     fn begin(
         &self,
-        client: &Client,
-        format: &Format<'_>,
+        fetch: impl Fn(Value, u64) -> Result<RecordPage<Vec<u8>>, CommandError>,
         out: &mut dyn Write,
     ) -> Result<(u64, Value), CommandError> {
         let wanted = match self.last.map_or(self.from, Begin::Last) {
@@ -245,8 +262,7 @@ impl ConsumeArguments {
             Begin::Last(wanted) => wanted,
         };
 
-        let fetch = |start, limit| self.fetch(client, start, limit, format);
-        let records = last::read(wanted, format, fetch)?;
+        let records = last::read(wanted, fetch)?;
         let mut printed = 0;
         for record in &records.printed {
             if self.count == Some(printed) {
@@ -262,42 +278,38 @@ impl ConsumeArguments {
         Ok((printed, json!({ "cursor": records.tail, "until": until })))
     }
 
+    /// Requests a page, and formats its records.
     fn fetch(
         &self,
         client: &Client,
+        parts: &WantedParts,
         mut query: Value,
         limit: u64,
         format: &Format<'_>,
-    ) -> Result<RecordPage, CommandError> {
+    ) -> Result<RecordPage<Vec<u8>>, CommandError> {
         query["topic"] = json!(self.topic);
         query["filter"] = json!(self.filter);
         query["partition"] = json!(self.partition.map(|index| index.to_string()));
-        query["limit"] = json!(limit.to_string());
         query["bytes_max"] = json!(format.bytes_max().map(|bytes| bytes.to_string()));
 
-        let mut page = self.seek_or_read(client, &query, format)?;
-        if matches!(format, Format::Json) {
-            return Ok(page);
-        }
-
-        for record in &mut page.items {
-            decoding::mark_or_remove_guess(&mut record.decoded);
-            if matches!(format, Format::Details | Format::Values(_))
-                && let Some(decoded) = record.decoded.take()
-            {
-                record.value = Some(decoded.json);
+        parts.request(&query, Some(limit), |query| match format {
+            Format::Values(values) if parts::has_rows(query) => {
+                let rows: RowPage = self.seek_or_read(client, query, format)?;
+                rendered(SearchPage::<Row>::from(rows).page, |row| values.render(row))
             }
-        }
-        Ok(page)
+            _ => rendered(self.seek_or_read(client, query, format)?, |record| {
+                format.render(record)
+            }),
+        })
     }
 
     /// Requests a page. A time in `--from` is a position, unless `--to` is a time too.
-    fn seek_or_read(
+    fn seek_or_read<T: DeserializeOwned>(
         &self,
         client: &Client,
         query: &Value,
         format: &Format<'_>,
-    ) -> Result<RecordPage, CommandError> {
+    ) -> Result<T, CommandError> {
         let starts_at_time = matches!(self.from, Begin::At(Origin::TimeMs(_)));
         let ends_at_time = matches!(self.to, Some(Origin::TimeMs(_)));
         if starts_at_time && !ends_at_time {
@@ -313,12 +325,12 @@ impl ConsumeArguments {
         self.request(client, query, format)
     }
 
-    fn request(
+    fn request<T: DeserializeOwned>(
         &self,
         client: &Client,
         query: &Value,
         format: &Format<'_>,
-    ) -> Result<RecordPage, CommandError> {
+    ) -> Result<T, CommandError> {
         let path = "/api/v1/records";
         match (&self.decode, format) {
             (Some(encoding), _) => decoding::look_up(client, path, query, encoding),

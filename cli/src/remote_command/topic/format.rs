@@ -1,15 +1,16 @@
 //! The output formats of `mainstem topic consume`.
 
-use std::{ffi::OsString, io::Write};
+use std::ffi::OsString;
 
 use clap::Args;
+use mainstem_admin_api::rows::Row;
 use mainstem_broker::{
     mqtt_api::Binary,
-    operator_api::{Excerpt, Record},
+    operator_api::{Excerpt, Parts, Record},
 };
 use mainstem_process::escape;
 
-use crate::remote_command::{CommandError, decoding, listing};
+use crate::remote_command::{CommandError, decoding, listing, parts};
 
 /// The length at which a terminal's line truncates an MQTT topic, a key or a value.
 const TERMINAL_BYTES_MAX: usize = 1_024;
@@ -197,48 +198,63 @@ impl Format<'_> {
         matches!(self, Self::Readable { .. }).then_some(TERMINAL_BYTES_MAX)
     }
 
-    pub(super) fn write(&self, record: Record, out: &mut dyn Write) -> Result<(), CommandError> {
-        let bytes = match self {
-            Self::Json => (listing::json(&record)? + "\n").into_bytes(),
-            Self::Readable { is_mqtt } => (readable(&record, *is_mqtt) + "\n").into_bytes(),
-            Self::Details => (details(&record) + "\n").into_bytes(),
-            Self::Values(values) => {
-                let place = (record.topic.clone(), record.partition, record.offset);
-                values.render(record).ok_or_else(|| {
-                    let (topic, partition, offset) = place;
-                    CommandError::rejected(format!(
-                        "the node has not sent all of offset {offset} of {topic}-{partition}"
-                    ))
-                })?
+    /// Returns the parts of a record that are printed. Returns `None` for a person, who is better
+    /// served by small pages.
+    pub(super) fn parts(&self) -> Option<&'static str> {
+        match self {
+            Self::Readable { .. } => None,
+            Self::Json | Self::Details => Some(parts::ALL),
+            Self::Values(values) if values.key_separator.is_none() => Some("value,decoded"),
+            Self::Values(values) if values.is_mqtt => Some("mqtt_topic,value,decoded"),
+            Self::Values(_) => Some("key,value,decoded"),
+        }
+    }
+
+    /// Returns the bytes to print for a record.
+    pub(super) fn render(&self, mut record: Record) -> Result<Vec<u8>, CommandError> {
+        let line = match self {
+            Self::Json => listing::json(&record)?,
+            Self::Readable { is_mqtt } => {
+                decoding::mark_or_remove_guess(&mut record.decoded);
+                readable(&record, *is_mqtt)
             }
+            Self::Details => {
+                decoding::mark_or_remove_guess(&mut record.decoded);
+                if let Some(decoded) = record.decoded.take() {
+                    record.value = Some(decoded.json);
+                }
+                details(&record)
+            }
+            Self::Values(values) => return values.render(Row::new(record, None, Parts::ALL)),
         };
-        out.write_all(&bytes).map_err(CommandError::Output)
+        Ok((line + "\n").into_bytes())
     }
 }
 
 // === impl Values ===
 
 impl Values<'_> {
-    /// Renders a record, with null as empty. Returns `None` if a part is truncated or is invalid
-    /// base64.
-    fn render(&self, record: Record) -> Option<Vec<u8>> {
-        let whole = |excerpt: Option<Excerpt>| match excerpt {
-            None => Some(Vec::new()),
-            Some(excerpt) if excerpt.truncated => None,
-            Some(excerpt) => self.bytes(excerpt.content),
+    /// Returns the bytes to print for a record, with null as empty.
+    pub(super) fn render(&self, mut row: Row) -> Result<Vec<u8>, CommandError> {
+        let whole = |content: Option<Binary>| {
+            content
+                .map_or(Some(Vec::new()), |content| self.bytes(content))
+                .ok_or_else(|| CommandError::rejected("the node has sent invalid base64"))
         };
 
-        let mut bytes = Vec::new();
+        decoding::mark_or_remove_guess(&mut row.decoded);
+        let decoded = row.decoded.map(|payload| payload.json.content);
+        let mut bytes = whole(decoded.or(row.value))?;
+
         if let Some(separator) = self.key_separator {
-            bytes = match record.mqtt {
-                Some(mqtt) if self.is_mqtt => self.bytes(Binary::Text(mqtt.topic))?,
-                _ => whole(record.kafka.and_then(|kafka| kafka.key))?,
+            let label = match row.mqtt_topic {
+                Some(topic) if self.is_mqtt => Some(Binary::Text(topic)),
+                _ => row.key,
             };
-            bytes.extend(separator);
+            bytes = [&whole(label)?[..], separator, &bytes].concat();
         }
-        bytes.extend(whole(record.value)?);
         bytes.extend(self.delimiter);
-        Some(bytes)
+        Ok(bytes)
     }
 
     fn bytes(&self, content: Binary) -> Option<Vec<u8>> {

@@ -3,14 +3,11 @@
 
 use std::time::Duration;
 
-use mainstem_broker::operator_api::{Origin, RECORDS_PAGE_MAX, RecordPage};
+use mainstem_broker::operator_api::{Origin, RecordPage};
 use mainstem_env::Env;
 use serde_json::{Value, json};
 
-use super::{
-    consume::{RETRY_PAUSE, UNAVAILABLE_WAIT_MAX, describe},
-    format::Format,
-};
+use super::consume::{RETRY_PAUSE, UNAVAILABLE_WAIT_MAX, describe};
 use crate::remote_command::{CommandError, origin};
 
 /// The maximum number of buffered records. `BYTES_MAX` limits the buffered output.
@@ -48,11 +45,11 @@ pub(super) fn parse_begin(text: &str) -> Result<Begin, String> {
     }
 }
 
-/// Reads the last `count` records. `fetch` takes a page's start parameters and limit.
+/// Reads the last `count` records. `fetch` takes a page's start parameters and limit, and returns
+/// the formatted records.
 pub(super) fn read(
     count: usize,
-    format: &Format<'_>,
-    fetch: impl Fn(Value, u64) -> Result<RecordPage, CommandError>,
+    fetch: impl Fn(Value, u64) -> Result<RecordPage<Vec<u8>>, CommandError>,
 ) -> Result<LastRecords, CommandError> {
     let env = Env::real();
     let mut stalled_since = None::<Duration>;
@@ -62,7 +59,7 @@ pub(super) fn read(
     let mut tail = None;
 
     loop {
-        let limit = (count - printed.len()).min(RECORDS_PAGE_MAX);
+        let limit = count - printed.len();
         let page = fetch(start.clone(), limit as u64)?;
         // An unavailable partition may hold newer records than this page, so the page is requested
         // again.
@@ -77,9 +74,7 @@ pub(super) fn read(
         }
         stalled_since = None;
 
-        for record in page.items.into_iter().take(limit) {
-            let mut text = Vec::<u8>::new();
-            format.write(record, &mut text)?;
+        for text in page.items.into_iter().take(limit) {
             bytes += text.len();
             printed.push(text);
         }
