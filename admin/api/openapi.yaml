@@ -565,8 +565,8 @@ paths:
           description: 'Takes `time_ms` only as a position, as a Kafka consumer does, so older records may follow. Give it with each page.'}
         - {name: cursor, in: query, schema: {type: string}, description: '`next` or `tail` of a page.'}
         - {name: until, in: query, schema: {type: string}, description: '`tail` of a page, at which the read ends.'}
-        - {name: limit, in: query, schema: {type: integer, minimum: 1, default: 100},
-          description: 'At most 1000. With `parts`, it has no maximum and no default.'}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 1000, default: 100},
+          description: 'With `parts`, neither the maximum nor the default applies.'}
         - {name: wait_ms, in: query, schema: {type: integer, minimum: 0, maximum: 30000, default: 0}}
         - {name: bytes_max, in: query, schema: {type: integer, minimum: 0}}
         - {name: parts, in: query, schema: {type: string},
