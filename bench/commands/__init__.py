@@ -1,0 +1,1 @@
+"""What the commands that read many records cost, and what a retained publish costs."""
