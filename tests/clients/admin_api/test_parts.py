@@ -2,7 +2,7 @@
 
 import json
 import socket
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 from confluent_kafka import Producer
@@ -10,6 +10,7 @@ from confluent_kafka import Producer
 from harness.api import Api, to_binary
 from harness.command_line import CommandLine
 from harness.relay import Relay
+from harness.wait import until
 
 SETTINGS = {"num.partitions": "1"}
 COUNT, DEVICES = 20_000, 6_000
@@ -30,14 +31,36 @@ def api(broker):
     return api
 
 
-def relayed(broker, *arguments):
-    """What a command prints, and what the node has sent to it on its only connection."""
+class CuttingRelay(Relay):
+    def __init__(self, port, target):
+        self.writers = []
+        super().__init__(port, target)
+
+    async def _accept(self, reader, writer):
+        self.writers.append(writer)
+        await super()._accept(reader, writer)
+
+    def cut(self):
+        """Closes the open connections, and still accepts new ones."""
+        for writer in list(self.writers):
+            self.loop.call_soon_threadsafe(writer.close)
+
+
+@contextmanager
+def relay_to(broker):
+    """A relay in front of the admin listener, and a command line that calls it."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    with closing(Relay(port, (broker.host, broker.ports["admin"]))) as relay:
+    cli = CommandLine(broker)
+    cli.url = f"http://127.0.0.1:{port}"
+    with closing(CuttingRelay(port, (broker.host, broker.ports["admin"]))) as relay:
+        yield relay, cli
+
+
+def relayed(broker, *arguments):
+    """What a command prints, and what the node has sent to it on its only connection."""
+    with relay_to(broker) as (relay, cli):
         relay.recorded = []
-        cli = CommandLine(broker)
-        cli.url = f"http://127.0.0.1:{port}"
         printed = cli.text(*arguments)
     (responses,) = [bytes(data) for data in relay.recorded if data.startswith(b"HTTP/")]
     return printed, responses
@@ -58,11 +81,13 @@ def test_a_row_has_only_the_named_parts(api):
     assert api.get_status("/records/summary", topic="two", parts="key") == 400
 
 
-def test_a_page_is_bounded_by_bytes(api):
+def test_a_page_is_bounded_by_bytes(api, broker):
     assert 1_000 < len(api.get("/records", topic="fleet", parts="value")["rows"]) < COUNT
 
+    producer = Producer({"bootstrap.servers": broker.bootstrap})
     for _ in range(12):
-        api.post("/records/produce", topic="large", records=[{"value": to_binary(b"x" * 500_000)}])
+        producer.produce("large", b"x" * 500_000)
+    assert producer.flush(60) == 0
     page = api.get("/records", topic="large", parts="value")
     assert (len(page["rows"]), page["more"]) == (9, True)
 
@@ -88,3 +113,12 @@ def test_a_tree_gets_each_topic_once(api, broker):
     topics = [json.loads(line) for line in printed.splitlines()]
     assert (len(topics), sum(topic["count"] for topic in topics)) == (DEVICES, COUNT)
     assert responses.count(b'"last_ms"') == DEVICES
+
+
+def test_a_follower_reconnects_if_its_connection_is_closed(api, broker):
+    api.post("/records/produce", topic="followed", records=[{"value": to_binary(b"first")}])
+    with relay_to(broker) as (relay, cli), cli.running("topic", "consume", "followed", "--follow") as running:
+        until(lambda: running.out.read_bytes() == b"first\n", "the first record")
+        relay.cut()
+        api.post("/records/produce", topic="followed", records=[{"value": to_binary(b"second")}])
+        until(lambda: running.out.read_bytes() == b"first\nsecond\n", "the second record")
