@@ -18,9 +18,8 @@
 //! as it took longer than the fastest one. CONNECT and CONNACK have a stamp too, so that the first
 //! message has a predecessor.
 //!
-//! `TRIP` is the milliseconds that the sender's last acknowledgement took, and is 0 or absent if the
-//! sender does not measure that. It tells a standing queue from a pause of the sender's clock, which
-//! both make every message seem late.
+//! `TRIP` is the milliseconds that the link's pings take, and is 0 or absent in the server's stamps. It
+//! tells a standing queue from a pause of the sender's clock, which both make every message seem late.
 //!
 //! Once the server has rejected a link's publish, it answers the later ones to that topic with 0x97,
 //! until one has the DUP flag. So the link can send a topic's messages without waiting for each.
@@ -42,9 +41,9 @@ const STAMP: &[u8] = b"mainstem-age";
 
 /// Two monotonic clocks are taken to drift apart by at most one part in this many.
 const DRIFT_PARTS: i64 = 1000;
-/// The delay in transit from which a message is late.
+/// The delay in transit from which a message is late, and the round trip from which a queue stands.
 const LATE_MS: i64 = 1000;
-/// If all messages have been later than their round trips allow for this long, the fastest crossing is
+/// If all messages have been late for this long although no queue stands, the fastest crossing is
 /// forgotten. A sender whose virtual machine was paused would otherwise seem late for hours.
 const LATE_RUN_MS_MAX: i64 = 30_000;
 
@@ -62,9 +61,11 @@ pub struct Stamp {
 pub struct StampReader {
     /// The message that has crossed the connection fastest. `None` before the first stamp.
     fastest: Option<Crossing>,
-    /// The receipt of the first of the messages in a row, up to the last one, that were later than
-    /// their round trips allow.
+    /// The receipt of the first of the messages in a row, up to the last one, that were late although
+    /// no queue stood.
     late_since_ms: Option<i64>,
+    /// The round trip, if this end measures it.
+    round_trip: Duration,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -147,6 +148,11 @@ impl StampReader {
         Some(reader)
     }
 
+    /// Notes the time that the pings of this end take.
+    pub fn note_round_trip(&mut self, round_trip: Duration) {
+        self.round_trip = round_trip;
+    }
+
     /// Reads the stamp of a PUBLISH that has just arrived. Returns `None` unless the last user
     /// property is a valid stamp.
     pub fn read(&mut self, block: &Properties, uptime: Duration, wall_ms: i64) -> Option<Stamp> {
@@ -158,10 +164,12 @@ impl StampReader {
         let mut words = str::from_utf8(value).ok()?.split(' ');
         let age_ms: u64 = words.next()?.parse().ok()?;
         let sent_ms: i64 = words.next()?.parse().ok()?;
-        let trip_ms: Option<u32> = words.next().and_then(|word| word.parse().ok());
+        let trip_ms = words.next().and_then(|word| word.parse().ok());
+        let round_trip = Duration::from_millis(trip_ms.unwrap_or(0)).max(self.round_trip);
+        let has_queue = round_trip >= Duration::from_millis(LATE_MS.unsigned_abs());
 
         let received_ms = i64::try_from(uptime.as_millis()).ok()?;
-        let delay_ms = self.delay_ms(sent_ms, received_ms, trip_ms.unwrap_or(0).into());
+        let delay_ms = self.delay_ms(sent_ms, received_ms, has_queue);
         Some(Stamp {
             origin_ms: wall_ms
                 .saturating_sub_unsigned(age_ms)
@@ -171,7 +179,7 @@ impl StampReader {
     }
 
     /// Returns how much longer a message has been in transit than the fastest one.
-    fn delay_ms(&mut self, sent_ms: i64, received_ms: i64, trip_ms: i64) -> i64 {
+    fn delay_ms(&mut self, sent_ms: i64, received_ms: i64, has_queue: bool) -> i64 {
         let offset_ms = received_ms.saturating_sub(sent_ms);
         let late_since_ms = self.late_since_ms.take().unwrap_or(received_ms);
 
@@ -180,7 +188,7 @@ impl StampReader {
         {
             let drift_ms = (received_ms - fastest.received_ms) / DRIFT_PARTS;
             let delay_ms = offset_ms.saturating_sub(fastest.offset_ms.saturating_add(drift_ms));
-            if delay_ms >= LATE_MS + trip_ms {
+            if delay_ms >= LATE_MS && !has_queue {
                 self.late_since_ms = Some(late_since_ms);
             } else if delay_ms >= LATE_MS {
                 // A queue can stand for hours, and the allowance for drift would then hide it.

@@ -187,16 +187,22 @@ def test_the_wait_on_a_slow_line_counts_for_the_time_and_the_expiry(broker, make
 @pytest.mark.long
 def test_a_queue_that_stands_for_over_30_seconds_misdates_nothing(broker, make_broker):
     site, count = make_broker("times-queue"), 40
-    for node in (site, broker):
-        create(node, "queued")
-    with BadLine(broker.mqtt_port) as line, device(site) as sensor:
-        CommandLine(site).run("link", "add", "queue", "--url", f"mqtt://{line.address}", "--out", "queued/#")
-        wait_drained(site, "queue")
+    sources = {"queued1": site, "queued0": site, "queuedin": broker}
+    links = {"queued1": ["--out"], "queued0": ["--qos", "0", "--out"], "queuedin": ["--in"]}
+    with BadLine(broker.mqtt_port) as line, device(site) as at_site, device(broker) as at_centre:
+        for name, options in links.items():
+            create(site, name)
+            create(broker, name)
+            CommandLine(site).run("link", "add", name, "--url", f"mqtt://{line.address}", *options, f"{name}/#")
+            wait_link(site, name, "connected", lambda link: link["state"] == "connected")
+
         line.delay_s = 4
         for _ in range(count):
-            assert sensor.publish("queued/1") == 0
-            let_pass(1, "the sensor's interval")
-        assert timestamps(broker, "queued", count) == pytest.approx(timestamps(site, "queued", count), abs=2000)
+            for name, source in sources.items():
+                assert (at_site if source is site else at_centre).publish(f"{name}/1") == 0
+            let_pass(1, "the sensors' interval")
+        for name in links:
+            assert timestamps(broker, name, count) == pytest.approx(timestamps(site, name, count), abs=2000), name
     site.stop()
 
 

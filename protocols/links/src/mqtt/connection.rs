@@ -459,7 +459,7 @@ impl<'a> Connection<'a> {
 
     fn ping(&mut self) {
         client::encode_ping_req(&mut self.answers);
-        self.outbound.flights.ping();
+        self.outbound.flights.ping(self.link.remote.env.now());
     }
 
     /// Sends a ping, or fails if the remote has been silent for too long. Called twice per keep
@@ -572,7 +572,9 @@ impl<'a> Connection<'a> {
                     .map(|name| name.as_str().to_owned())
                     .ok_or_else(|| malformed("it uses a topic alias"))?;
                 let env = &self.link.remote.env;
+                let round_trip = outbound.flights.round_trip(env.now());
                 let stamp = self.stamps.as_mut().and_then(|stamps| {
+                    stamps.note_round_trip(round_trip);
                     stamps.read(&publish.properties, env.uptime(), env.wall_ms())
                 });
                 self.arrive(Arrival::of(publish, topic, stamp))?;

@@ -58,7 +58,7 @@ pub(super) struct Encoder<'a> {
     adds_time: bool,
     marks_resent: bool,
     pub(super) aliases: Aliases,
-    /// The time that the answer to the last answered PUBLISH took.
+    /// The connection's present round trip, for the stamps.
     pub(super) round_trip: Duration,
 }
 

@@ -198,6 +198,8 @@ impl<'a> Outbound<'a> {
     pub(super) fn publish(&mut self, out: &mut BytesMut, mut on_sent: impl FnMut(&Message)) {
         let now = self.now();
         let time = self.link.remote.env.timeline();
+        self.encoder.round_trip = self.flights.round_trip(now);
+
         while out.len() < WRITE_BYTES
             && self.free_places() > 0
             && let Some(id) = self.flights.free_id()
@@ -396,10 +398,6 @@ impl<'a> Outbound<'a> {
             }
             return Ok(());
         };
-
-        if kind != AckKind::PubComp {
-            self.encoder.round_trip = now.saturating_sub(flight.sample.sent_at);
-        }
 
         let is_accepted = !ack.reason.is_error();
         self.has_rejection |= !is_accepted;
