@@ -49,8 +49,10 @@ struct Step {
     deletable: Vec<Position>,
     /// The number of messages that the caller may not delete.
     denied: u64,
-    /// The topic after which to continue. `None` at the end.
+    /// The topic after which to continue, which may be hidden from the caller. `None` at the end.
     next: Option<Arc<str>>,
+    /// The step's last topic that the caller may see.
+    last_shown: Option<Arc<str>>,
 }
 
 // === impl Plan ===
@@ -193,11 +195,17 @@ impl MqttAdmin {
             let Some(next) = step.next else {
                 return Ok(done);
             };
-            plan.after = Some(next.to_string());
-            if env.now() >= deadline {
+
+            // The caller can decode the plan, so the plan must name no hidden topic.
+            if env.now() >= deadline
+                && let Some(shown) = step.last_shown
+            {
+                plan.after = Some(shown.to_string());
                 done.plan = Some(encode_cursor(&plan));
                 return Ok(done);
             }
+
+            plan.after = Some(next.to_string());
             tokio::task::yield_now().await;
         }
     }
@@ -233,15 +241,18 @@ impl MqttAdmin {
         let sight = self.sight(caller);
         let rights = parts.rules.as_ref().map(|rules| rules.compile(caller));
 
-        let (positions, next) = parts.retained.positions(filter, after, limit);
+        let (mut positions, next) = parts.retained.positions(filter, after, limit);
+        positions.retain(|position| sight.shows(&position.topic));
+        let last_shown = positions.last().map(|position| position.topic.clone());
+
         let (deletable, denied): (Vec<_>, Vec<_>) = positions
             .into_iter()
-            .filter(|position| sight.shows(&position.topic))
             .partition(|position| self.may_delete(rights.as_ref(), position));
         Step {
             deletable,
             denied: denied.len() as u64,
             next,
+            last_shown,
         }
     }
 
