@@ -108,6 +108,21 @@ def test_each_publish_of_a_burst_is_checked(site):
     assert watcher.topics_until(f"{t}/end") == [f"{t}/open"] * 3
 
 
+def test_each_retained_publish_of_a_burst_is_checked_and_names_its_user(site):
+    t = site.level
+    user = site.user("device", "write", f"{t}/#")
+    site.deny(user, "write", f"{t}/secret")
+    site.connect().store(f"{t}/zz", retain=True)
+    client, allowed = site.connect(user), [f"{t}/{number:02}" for number in range(30)]
+    topics = [*allowed[:20], f"{t}/secret", *allowed[20:]]
+    client.send(b"".join(client.publish_packet(topic, b"x", 1, number, True) for number, topic in enumerate(topics, 1)))
+    reasons = [(client.expect(PUBACK) + b"\0")[2] for _ in topics]
+    assert reasons == [NOT_AUTHORIZED if topic.endswith("secret") else 0 for topic in topics]
+    assert site.retained(ADMIN, f"{t}/#", f"{t}/zz") == allowed
+    site.node.cli("user", "remove", user)
+    assert site.retained(ADMIN, f"{t}/#", f"{t}/zz") == []
+
+
 def test_a_topic_alias_is_checked_at_every_use(site):
     t = site.level
     user = site.user("device", "write", f"{t}/#")
