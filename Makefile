@@ -229,7 +229,7 @@ fuzz: tools ## hostile bytes for every parser, FUZZ_SECONDS (60) each
 
 ##@ Measure, for docs/reference/benchmarks.md
 
-bench: build clients-install ## the table beside Kafka and Mosquitto; CASE=one row, or standard, footprint, security, kafka, mqtt, tier, links, scale, sizing, partitions, edge, million, devices, overload, locks or path for other tables
+bench: build clients-install ## the table beside Kafka and Mosquitto; CASE=one row, or standard, footprint, security, kafka, mqtt, tier, links, scale, sizing, partitions, edge, million, devices, overload, commands, locks or path for other tables
 ifeq ($(CASE)$(DEVICES_BENCH_DRIVER),devices)
 	@$(CARGO) build --release --locked -p mainstem -p mainstem-devices-bench --bin mainstem-devices-bench
 endif
