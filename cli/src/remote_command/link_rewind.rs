@@ -21,7 +21,7 @@ use super::{
 pub(crate) struct RewindArguments {
     /// The link.
     name: String,
-    /// Where to begin again: earliest, an age such as 2h, or a time such as 2026-01-31T08:00:00Z.
+    /// The first record to send again: earliest, an age such as 2h, or a time such as 2026-01-31T08:00:00Z.
     #[arg(long, value_name = "TIME", value_parser = time_ms)]
     to: i64,
     /// Change nothing, and print what would be sent and skipped.

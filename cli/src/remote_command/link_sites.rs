@@ -57,8 +57,10 @@ fn details(site: &Site) -> Vec<String> {
     let report = &site.report;
     let mut texts = Vec::new();
     for held in &report.set_aside_topics {
-        let (messages, topic, reason) = (held.messages, &held.topic, &held.reason);
-        texts.push(format!("set aside {messages} of {topic}: {reason}"));
+        texts.push(format!(
+            "set aside {} of {}: {}",
+            held.messages, held.topic, held.reason
+        ));
     }
     if let Some(error) = &report.last_error {
         texts.push(format!("last error: {error}"));
@@ -79,7 +81,7 @@ fn line_with_details(site: &Site) -> String {
     format!("{} details={}", line(site), optional(shown))
 }
 
-/// A table would cut the texts, so those of the sites in trouble follow it on lines of their own.
+/// A table would cut long texts, so the errors of sites in trouble get separate lines below.
 fn table_and_details(sites: &[Site]) -> Vec<String> {
     let mut lines: Vec<_> = sites.iter().map(line).collect();
     for site in sites.iter().filter(|site| site.state != SiteState::Ok) {

@@ -36,8 +36,10 @@ impl<'a> Scan<'a> {
         labels: Option<&'a LabelFilters>,
         from: Source,
     ) -> Result<Self, Failure> {
-        let reader = selection.node.reader(from.partition);
-        let reader = reader.map_err(|_| unreadable(&from))?;
+        let reader = selection
+            .node
+            .reader(from.partition)
+            .map_err(|_| unreadable(&from))?;
         Ok(Self {
             selection,
             image,

@@ -47,7 +47,7 @@ const LATE_MS: i64 = 1000;
 /// forgotten. A sender whose virtual machine was paused would otherwise seem late for hours.
 const LATE_RUN_MS_MAX: i64 = 30_000;
 
-/// What the receiver has learned from a stamp.
+/// The times that the receiver has derived from a stamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
     /// The time at which the message was first stored, on the receiver's wall clock.

@@ -188,7 +188,7 @@ def test_the_wait_on_a_slow_line_counts_for_the_time_and_the_expiry(broker, make
 def test_a_queue_that_stands_for_over_30_seconds_misdates_nothing(broker, make_broker):
     site, count = make_broker("times-queue"), 40
     sources = {"queued1": site, "queued0": site, "queuedin": broker}
-    links = {"queued1": ["--out"], "queued0": ["--qos", "0", "--out"], "queuedin": ["--in"]}
+    links = {"queued1": ["--out"], "queued0": ["--qos=0", "--out"], "queuedin": ["--keep-alive=300", "--in"]}
     with BadLine(broker.mqtt_port) as line, device(site) as at_site, device(broker) as at_centre:
         for name, options in links.items():
             create(site, name)

@@ -222,8 +222,8 @@ impl Retained {
 
         let bytes = topic.len() + payload_bytes;
         let permits = self.admitted.room_of(bytes);
-        let room = self.admitted.room.clone();
-        let room = room.try_acquire_many_owned(permits).ok()?;
+        let semaphore = self.admitted.room.clone();
+        let room = semaphore.try_acquire_many_owned(permits).ok()?;
 
         let setting = self.reserve_within(&[topic], limit).pop().flatten()?;
         let candidate = Candidate {

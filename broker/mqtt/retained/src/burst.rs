@@ -1,8 +1,8 @@
 //! Lets the retained publishes that a client sent together share one append.
 //!
 //! The first publish takes the general path, and its [`Pending`] covers the whole append. A later
-//! publish joins only if it gets all that it needs at once: its turn, room in flight, and its share
-//! of the limits. Otherwise it starts the next append, where it may wait or be rejected.
+//! publish joins only if a turn, room in flight and a share of the limits are all free at once.
+//! Otherwise the publish starts the next append, where it may wait or be rejected.
 
 use std::sync::Arc;
 

@@ -40,7 +40,7 @@ pub(crate) enum Enqueued {
     Task(oneshot::Receiver<Result<(), PublishError>>),
 }
 
-/// What the append of one or more retained publishes holds, until their entries are stored.
+/// The reservations of an append of retained publishes, which last until their entries are stored.
 pub(crate) struct RetainedAppend {
     retained: Arc<Retained>,
     first: Candidate,

@@ -93,12 +93,14 @@ impl TroubledArguments {
             note_coverage(summary.covered_seconds);
             return output::show(options, &summary, summary_lines);
         }
+
         let has_warned = Cell::new(false);
         let lists_lost = self
             .state
             .as_deref()
             .is_none_or(|state| state == DeviceState::Lost.name());
         let owes_note = Cell::new(lists_lost);
+
         let fetch = |(limit, cursor)| {
             let mut query = json!({
                 "state": self.state, "prefix": self.prefix, "limit": limit, "cursor": cursor,
@@ -110,6 +112,7 @@ impl TroubledArguments {
             if let Some(search) = &self.search {
                 query["search"] = json!(search);
             }
+
             let found: TroubledPage = client.look_up("/api/v1/mqtt/troubled", &query)?;
             if found.evicted && !has_warned.replace(true) {
                 output::warn("devices may be missing, because a node has evicted older entries");

@@ -48,8 +48,11 @@ fn cells(record: Row, fields: Vec<Option<Binary>>) -> Vec<Binary> {
     let decoded = record.decoded.map(|payload| payload.json.content);
     let value = decoded.or(record.value);
 
-    let contents = [record.key].into_iter().chain(fields).chain([value]);
-    let contents = contents.map(|cell| cell.unwrap_or_else(|| Binary::Text(String::new())));
+    let contents = [record.key]
+        .into_iter()
+        .chain(fields)
+        .chain([value])
+        .map(|cell| cell.unwrap_or_else(|| Binary::Text(String::new())));
     place
         .map(Binary::Text)
         .into_iter()

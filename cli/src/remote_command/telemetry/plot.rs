@@ -107,7 +107,8 @@ impl Point {
 
     /// Formats the figures beside a bar. The mean has at least as many decimals as the values.
     fn figures(&self) -> String {
-        let (min, max) = (self.min.to_string(), self.max.to_string());
+        let min = self.min.to_string();
+        let max = self.max.to_string();
         let decimals_of = |text: &str| text.split_once('.').map_or(0, |(_, rest)| rest.len());
         let decimals = MEAN_DECIMALS_MIN
             .max(decimals_of(&min))

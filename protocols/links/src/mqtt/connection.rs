@@ -4,7 +4,7 @@
 use std::{future::poll_fn, io, pin::Pin, task::Poll, time::Duration};
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use mainstem_broker::Message;
+use mainstem_broker::{Message, mqtt_api::SITE_REPORT_INTERVAL};
 use mainstem_env::BoxFuture;
 use mainstem_mqtt::{
     codec::{
@@ -368,8 +368,12 @@ impl<'a> Connection<'a> {
 
         // A report is made only when it can be written, so that a slow line does not send old ones.
         // It does not wait for the subscriptions, whose denial may end each connection.
-        if let Some(reporter) = &mut self.reporter {
-            reporter.check(self.link, &self.terms.peer, now, &mut self.answers);
+        let has_reported = self.reporter.as_mut().is_some_and(|reporter| {
+            reporter.check(self.link, &self.terms.peer, now, &mut self.answers)
+        });
+        // The stamps need a recent round trip, also under a long keep alive.
+        if has_reported && self.terms.keep_alive / 2 > SITE_REPORT_INTERVAL {
+            self.ping();
         }
 
         if !self.answers.is_empty() {

@@ -86,7 +86,7 @@ pub(super) struct Login<'a> {
     publish_bytes_max: usize,
 }
 
-/// How a CONNECT says that the client is no ordinary one.
+/// The way in which a CONNECT says that the client is no ordinary one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Declaration {
     None,

@@ -205,8 +205,8 @@ pub(crate) async fn open(
         let identity = limit.run("login", pin!(identified)).await?;
         pending = None;
 
-        let link = StampReader::after_handshake(&connect.properties, context.env.uptime());
-        let link = link.map(Box::new);
+        let link =
+            StampReader::after_handshake(&connect.properties, context.env.uptime()).map(Box::new);
 
         // The session may wait for a disk, and must not keep memory from other logins meanwhile.
         let (connect, will) = connect.after_login();

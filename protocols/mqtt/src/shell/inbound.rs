@@ -197,7 +197,6 @@ impl<'s> Inbound<'s> {
     /// receipt. Call this once before each [`Inbound::start_burst`].
     pub(crate) fn pop_held(&mut self) -> Option<Receipt> {
         let held = self.held.as_mut()?;
-        self.burst.goes_singly = !held.is_empty();
         if held.is_empty() {
             return None;
         }
@@ -217,12 +216,17 @@ impl<'s> Inbound<'s> {
         session: &'s Session,
         env: &'s Env,
     ) -> Option<PublishTicket> {
-        let tried = self.burst.try_enqueue(session);
+        // While a topic is held, each publish must pass `pop_held`.
+        let has_hold = self.held.as_ref().is_some_and(|held| !held.is_empty());
+        let count = if has_hold { 1 } else { self.burst.len() };
+
+        let tried = self.burst.try_enqueue(session, count);
         if let Some(Ok(ticket)) = tried {
             return Some(ticket);
         }
         let burst = std::mem::take(&mut self.burst);
-        self.step = Some(Step::Publish(Box::pin(burst.enqueue(session, env, tried))));
+        let enqueued = burst.enqueue(session, env, count, tried);
+        self.step = Some(Step::Publish(Box::pin(enqueued)));
         None
     }
 

@@ -36,7 +36,9 @@ impl Session {
         &self,
         access: &RoutedAccess,
         mut append: Append,
-        (first, destination, candidate): (&Publish, &Destination, Candidate),
+        first: &Publish,
+        destination: &Destination,
+        candidate: Candidate,
         rest: impl ExactSizeIterator<Item = Follower<'a>>,
     ) -> (usize, Result<Enqueued, PublishError>) {
         let publisher = &self.connections.publisher;

@@ -134,8 +134,15 @@ impl Session {
         // 5. Enqueue, with as much of the `rest` as can join.
         let (count, enqueued) = match candidate {
             Some(candidate) if rest.len() > 0 && forwarded.is_none() => {
-                let first = (&*publish, &destination, candidate);
-                Box::pin(self.enqueue_retained_burst(&partition, append, first, rest)).await
+                let burst = self.enqueue_retained_burst(
+                    &partition,
+                    append,
+                    publish,
+                    &destination,
+                    candidate,
+                    rest,
+                );
+                Box::pin(burst).await
             }
             candidate => {
                 let count = match forwarded {

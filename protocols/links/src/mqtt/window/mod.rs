@@ -28,7 +28,7 @@ const SINGLED_OUT_MAX: u32 = 6;
 /// on the whole link can cause several such failures by chance.
 const OVERTAKEN_MAX: u32 = 24;
 
-/// Which messages may be in flight together.
+/// The messages that may be in flight together.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pipelining {
     Any,

@@ -34,8 +34,6 @@ thread_local! {
 pub(crate) struct Burst {
     publishes: VecDeque<InboundPublish>,
     decoded_at: Duration,
-    /// True while the broker gets only the first publish at a time.
-    pub(super) goes_singly: bool,
 }
 
 /// The publishes after the first, each converted only when the broker takes it.
@@ -58,15 +56,6 @@ impl Burst {
 
     pub(super) fn first(&self) -> Option<&InboundPublish> {
         self.publishes.front()
-    }
-
-    /// Returns the publishes that the broker may take in one append.
-    fn offered(&self) -> vec_deque::Iter<'_, InboundPublish> {
-        if self.goes_singly {
-            self.publishes.range(..self.len().min(1))
-        } else {
-            self.publishes.iter()
-        }
     }
 
     /// Whether the packet that begins with `first_byte` is a PUBLISH that may join this burst.
@@ -92,13 +81,14 @@ impl Burst {
         SPARE_PUBLISHES.with(|spare| spare.take_back(&mut self.publishes));
     }
 
-    /// Makes one attempt with [`Session::try_publish_burst`]. After `None`, the burst needs
-    /// [`Burst::enqueue`].
+    /// Offers the first `count` publishes to [`Session::try_publish_burst`]. After `None`, the burst
+    /// needs [`Burst::enqueue`].
     pub(super) fn try_enqueue(
         &self,
         session: &Session,
+        count: usize,
     ) -> Option<Result<PublishTicket, PublishError>> {
-        let mut rest = self.offered();
+        let mut rest = self.publishes.range(..count);
         let first = rest.next()?;
         let mut publish = to_broker_publish_in(first, SPARE_TOPIC.take());
         let result = session.try_publish_burst(&mut publish, RestOfBurst::new(rest));
@@ -106,7 +96,8 @@ impl Burst {
         result
     }
 
-    /// Enqueues the first PUBLISH, and those behind it that the broker stores in the same append.
+    /// Enqueues the first PUBLISH, and those of the first `count` that the broker stores in the same
+    /// append.
     ///
     /// A transient failure is retried here only for QoS 0. Other publishes are retried once the
     /// results of earlier publishes are known ([`super::Inbound::hold_back`]). `tried` is the
@@ -115,11 +106,12 @@ impl Burst {
         self,
         session: &Session,
         env: &Env,
+        count: usize,
         mut tried: Option<Result<PublishTicket, PublishError>>,
     ) -> (Self, Result<PublishTicket, PublishError>) {
         let mut attempts = 1;
         loop {
-            let mut rest = self.offered();
+            let mut rest = self.publishes.range(..count);
             let first = rest
                 .next()
                 .expect("only a burst with a publish is enqueued");

@@ -1,6 +1,6 @@
 //! Keeps a link's messages from overtaking a rejected one.
 //!
-//! A link sends a rejected message again, and cannot recall those that it has sent behind it. So a
+//! A link sends a rejected message again, and cannot recall the later messages in flight. So a
 //! rejection holds its topic: the later publishes to that topic are turned away too, until one has
 //! the DUP flag, by which the link says that it has seen the rejection.
 //!
