@@ -477,7 +477,7 @@ def test_made_up_client_ids_evict_no_real_device(make_secured, visit):
     assert "evicted" in node.cli("mqtt", "troubled", "--prefix", "made").stderr
     assert not api.get("/mqtt/troubled", state="lost")["evicted"]
     console = visit(node)
-    console.open("/devices", state="troubled", prefix="real")
+    console.open("/devices", state="troubled", search="real")
     console.log_in(ADMIN, node.admin_password)
     expect(console.main).to_contain_text("Devices may be missing")
     console.look("trouble-evicted")
