@@ -171,7 +171,7 @@ def test_an_outdated_plan_replaces_and_revives_nobody(secured):
 def test_the_console_saves_the_passwords_first_and_survives_a_lost_response(visit, secured, sheet):
     console = visit(secured)
     console.expected.add("503")
-    console.open("/users", search="g-")
+    console.open("/users", search="g")
     console.log_in(ADMIN, secured.admin_password)
     console.press("Import")
     for rows, shown in (("g-1;\ng-1;", "Line 3: the user is also on line 2"), ("g-1;\ng/<b>;x", '"g/<b>"')):
@@ -199,5 +199,6 @@ def test_the_console_saves_the_passwords_first_and_survives_a_lost_response(visi
         console.look(f"import-{width}")
     console.submit("Continue")
     console.submit("Done")
-    expect(console.rows("Users")).to_have_count(2)
+    for name in ("g-1", "g/<b>"):
+        expect(console.row("Users", name)).to_have_count(1)
     assert logs_in(secured, "g-1", passwords_in(download.value.path())["g-1"])
