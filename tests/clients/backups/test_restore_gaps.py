@@ -68,7 +68,8 @@ def test_a_gap_shows_only_with_the_first_new_record(old, make_cluster, end_clust
     assert min(firsts) > GAP_MIN if gap is None else firsts == [3 + gap, max(2, 1 + gap), gap]
     assert end_of(cluster, "state") == firsts[0] + 1
     assert [tier.consume(cluster, "ledger", 1, start) for start in (1, 2)] == [[b"new"]] * 2
-    until(lambda: [group["lag"] for group in Api(node).items("/groups")] == [1], "the lag")
+    # A coordinator that moves after the restart lists no groups for a moment.
+    until(lambda: [group["lag"] for group in Api(node).get("/groups")["items"]] == [1], "the lag")
     # A consumer of the old cluster that had read further goes back.
     asked = [{"topic": "state", "partitions": [{"partition": 0, "leader_epoch": old.epoch}]}]
     assert next(values(answered(cluster, "OffsetForLeaderEpoch v4", topics=asked), "end_offset")) <= firsts[0]

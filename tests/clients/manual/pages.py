@@ -17,6 +17,7 @@ mainstem topic create events -c remote.storage.enable=true
 mainstem topic produce events --value backed-up
 """,
     before={"mainstem restore": "serve --data-dir new"},
+    exempt={"link rewind": "needs a site, and test_links_rewind.py runs it"},
     then="mainstem topic consume events",
     edits={"s3://bucket/prod": "store"},
     prints=["^good: ", "^backed-up$"],
