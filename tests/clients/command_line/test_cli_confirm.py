@@ -251,7 +251,7 @@ def test_retained_and_delayed_messages(cli):
     cli.run("mqtt", "publish", "status/pump", "-r", "-m", "idle")
     assert_asks(cli, "mqtt retained delete status/pump", "retained message of status/pump (4 bytes).", "mqtt retained")
     cli.run("mqtt", "publish", "status/valve", "-r", "-m", "open")
-    assert_asks(cli, "mqtt retained delete --filter status/#", "deletes 1 retained message of status/#", "mqtt retained")
+    assert_asks(cli, "mqtt retained delete --filter status/#", "1 retained message of status/#", "mqtt retained")
     for topic in ("later/a", "later/b", "other"):
         cli.run("mqtt", "publish", f"$delayed/3600/{topic}", "-m", "on")
     assert_asks(cli, "mqtt delayed cancel --filter later/#", "later/#, of which there are 2 now.", "mqtt delayed")
