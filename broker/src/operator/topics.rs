@@ -207,16 +207,19 @@ impl Operator {
         let from = range.after.map_or(Bound::Unbounded, Bound::Excluded);
         let search = NameSearch::new(search);
         let is_wanted = |topic: &&Arc<metadata::Topic>| {
-            (with_internal || !topic.internal)
-                && search.finds(&topic.name)
-                && self.allows(caller, Operation::Describe, Resource::Topic(&topic.name))
+            (with_internal || !topic.internal) && search.finds(&topic.name)
         };
+        // The cursor contains the last examined name, so hidden topics are not examined.
+        let visible = image
+            .topics
+            .range((from, Bound::Unbounded))
+            .filter(|(name, _)| self.allows(caller, Operation::Describe, Resource::Topic(name)));
 
         let mut found = Vec::new();
         let mut partitions = Vec::new();
         let mut last = None;
         let mut next = None;
-        for (examined, (name, id)) in image.topics.range((from, Bound::Unbounded)).enumerate() {
+        for (examined, (name, id)) in visible.enumerate() {
             if found.len() >= range.limit || examined + partitions.len() >= EXAMINED_MAX {
                 next = last.map(page::encode_cursor);
                 break;

@@ -8,6 +8,7 @@ from harness.mqtt_auth import Scram, connect, dial
 from harness.mqtt_operator import Operator, Trace
 from harness.packet_client import CONNACK
 from harness.secured import ADMIN
+from harness.wait import until
 
 
 @pytest.fixture(scope="module")
@@ -101,3 +102,20 @@ def test_a_trace_shows_logins_without_their_secrets(secured, admin, password):
     assert dict(events[2]["fields"])["cause"] == "invalid user name or password"
     assert password not in str(events)
     assert [dict(event["fields"])["authentication_data"] for event in events[3:7]] == ["(hidden)"] * 4
+
+
+@pytest.mark.long
+def test_no_cursor_names_what_is_hidden(secured, limited, password):
+    """More hidden entries than a node examines for one page precede the visible one."""
+    names = [f"closed/{number:05}" for number in range(60_000)] + ["open/last"]
+    before = secured.metric("mainstem_mqtt_retained_messages")
+    with closing(connect(secured, "many", user="device", password=password)) as client:
+        for start in range(0, len(names), 1000):
+            part = names[start : start + 1000]
+            client.subscribe(*(f"{name}/in" for name in part), qos=0)
+            client.send(b"".join(client.publish_packet(name, b"x", qos=0, retain=True) for name in part))
+        until(lambda: secured.metric("mainstem_mqtt_retained_messages") == before + len(names), "all are retained", 120)
+
+        for listing, key, last in (("retained", "topic", "open/last"), ("subscriptions", "filter", "open/last/in")):
+            _, page = limited.get(listing)
+            assert page["next"] is None and last in [one[key] for one in page["items"]], listing

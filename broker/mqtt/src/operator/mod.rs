@@ -46,7 +46,7 @@ use mainstem_broker_core::{
     query::{
         common::{Error, Page, Paging},
         fanout,
-        page::{self, EXAMINED_MAX, Item as _},
+        page::{self, Item as _},
     },
 };
 use mainstem_broker_mapping::topic;
@@ -240,9 +240,7 @@ impl MqttAdmin {
                 range.limit = limit.max(SIFTED_MIN);
             }
 
-            let mut examined = 0;
-            // A cursor contains a filter, so a page must end at a filter that the caller may see,
-            // if one is in reach.
+            // A cursor contains a filter, so a page must end at a filter that the caller may see.
             loop {
                 let request = Request::Subscriptions {
                     client_id: client_id.clone(),
@@ -260,16 +258,13 @@ impl MqttAdmin {
                     .retain(|subscription| sight.shows_filter(&subscription.filter));
                 let has_more = found.next.is_some() || found.items.len() > limit;
                 found.items.truncate(limit);
-                examined += range.limit;
                 if let Some(last) = found.items.last() {
                     found.next = has_more.then(|| page::encode_cursor(&last.key()));
                     return Ok(found);
                 }
                 match found.next.as_deref() {
-                    Some(next) if examined < EXAMINED_MAX => {
-                        range.after = Some(page::decode_cursor(next)?)
-                    }
-                    _ => return Ok(found),
+                    Some(next) => range.after = Some(page::decode_cursor(next)?),
+                    None => return Ok(found),
                 }
             }
         })

@@ -84,7 +84,7 @@ impl MqttAdmin {
                 let found = parts
                     .retained
                     .page_where(filter, after.as_deref(), range.limit + 1, |topic| {
-                        search.finds(topic)
+                        search.finds(topic) && sight.shows(topic)
                     })
                     .await
                     .map_err(unreadable)?;
@@ -98,12 +98,7 @@ impl MqttAdmin {
                 };
 
                 let has_room = found.entries.iter().all(|entry| {
-                    let item = || {
-                        sight
-                            .shows(&entry.topic)
-                            .then(|| Retained::of(parts, entry))
-                    };
-                    collector.examine(&entry.topic, item)
+                    collector.examine(&entry.topic, || Some(Retained::of(parts, entry)))
                 });
                 if !has_room {
                     break;
@@ -113,7 +108,8 @@ impl MqttAdmin {
                     break;
                 };
 
-                if examined >= EXAMINED_MAX {
+                // The cursor contains this topic.
+                if examined >= EXAMINED_MAX && sight.shows(&next) {
                     collector.stop_at(&next);
                     break;
                 }

@@ -49,6 +49,8 @@ impl MqttAdmin {
             page.unreachable = incomplete(parts, is_complete);
 
             let mut after = range.after;
+            // The cursor contains `after`, so a page must not end while that may be a hidden topic.
+            let mut may_end = true;
             let sight = self.sight(caller);
             for seeks in 0.. {
                 let (topic, stopped_at) =
@@ -60,12 +62,14 @@ impl MqttAdmin {
                 }
 
                 let is_full = page.items.len() >= range.limit || bytes >= PAGE_BYTES_MAX;
-                if is_full || seeks >= SEEKS_MIN.max(2 * range.limit) {
+                if may_end && (is_full || seeks >= SEEKS_MIN.max(2 * range.limit)) {
                     page.next = after.as_ref().map(encode_cursor);
                     break;
                 }
                 let Some(topic) = topic else {
+                    may_end = stopped_at.as_ref().is_none_or(|topic| sight.shows(topic));
                     after = stopped_at.map(|topic| topic.to_string());
+                    tokio::task::consume_budget().await;
                     continue;
                 };
 
@@ -75,6 +79,7 @@ impl MqttAdmin {
                 bytes += branch.as_ref().map_or(0, |branch| 2 * branch.topic.len());
                 page.items.extend(branch);
                 after = Some(next);
+                may_end = true;
                 tokio::task::consume_budget().await;
             }
 
