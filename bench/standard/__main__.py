@@ -65,11 +65,12 @@ def measure_side(context: Context, options: Namespace, load: Load, column: str) 
     """A quick run has a share of the clients, slows the node less, and tolerates a busy machine."""
     if load in BASIC:
         timing = BASIC_TIMING
-        imitation = Imitation(context.work, options.sync_ms)
+        imitation = Imitation(context.work, options.sync_ms, is_serial=options.sync_serial)
         settings = []
     else:
         timing = ENTERPRISE_TIMING
-        imitation = Imitation(context.work, options.sync_ms, CORES, round(SLOWING_FACTOR * context.scale))
+        factor = round(SLOWING_FACTOR * context.scale)
+        imitation = Imitation(context.work, options.sync_ms, CORES, factor, is_serial=options.sync_serial)
         # A cgroup's CPU quota would lower the number of shards.
         settings = [f"mainstem.io.shards={CORES}"]
 
@@ -99,7 +100,8 @@ def add_ratios(results: Results, load: Load) -> None:
 
 
 def run(load: Load, context: Context, options: Namespace) -> None:
-    context.results.facts |= {"imitated sync": f"{options.sync_ms:g} ms", "further settings": options.set}
+    sync = f"{options.sync_ms:g} ms, one at a time" if options.sync_serial else f"{options.sync_ms:g} ms"
+    context.results.facts |= {"imitated sync": sync, "further settings": options.set}
 
     columns = list(section_of(load).columns)
     if MOSQUITTO in columns and not setups.is_available(setups.MOSQUITTO_DEFAULT):
@@ -130,7 +132,7 @@ def tables(context: Context, options: Namespace) -> str:
     """A full run at the defaults, without failures, also writes the manual's tables."""
     results = context.results
     is_full = not options.quick and context.rounds >= pages.ROUNDS_MIN and len(options.names) == len(LOADS)
-    has_defaults = options.sync_ms == SYNC_MS and not options.set and options.warm_up is None
+    has_defaults = options.sync_ms == SYNC_MS and not options.sync_serial and not options.set and options.warm_up is None
 
     if is_full and has_defaults and not context.problems and not results.reasons:
         basic = summary(results, "Basic set", BASIC, (OURS, OURS_UNSYNCED, MOSQUITTO))
@@ -164,6 +166,7 @@ def extend(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--sync-ms", type=at_most(SYNC_MS_MAX), default=SYNC_MS, help=f"the time of a sync (default {SYNC_MS})"
     )
+    parser.add_argument("--sync-serial", action="store_true", help="the imitated disk takes one sync at a time")
     parser.add_argument(
         "--warm-up", type=at_most(WARM_UP_S_MAX), metavar="SECONDS", help="the warm-up, by the broker's clock"
     )

@@ -15,14 +15,22 @@ SINCE, FACTOR, COMPUTED, FIELD_COUNT = range(4)
 class Imitation:
     """Controls slow.c in one broker, which must be started with `environment`."""
 
-    def __init__(self, work: Path, sync_ms: float, cores: int | None = None, factor: int = 1) -> None:
-        """With `cores`, the broker sees so many cores, and runs `factor` times slower from `begin_slowing` on."""
+    def __init__(
+        self, work: Path, sync_ms: float, cores: int | None = None, factor: int = 1, *, is_serial: bool = False
+    ) -> None:
+        """With `cores`, the broker sees so many cores, and runs `factor` times slower from `begin_slowing` on.
+
+        With `is_serial`, the disk takes one sync at a time.
+        """
         self.factor = factor
         self.control = work / "slow.control"
         self.environment = {
             "LD_PRELOAD": str(program(SOURCE, work, "-shared", "-fPIC")),
             "SLOW_SYNC_US": str(round(sync_ms * 1000)),
         }
+
+        if is_serial:
+            self.environment["SLOW_SYNC_SERIAL"] = "1"
 
         if cores:
             self.control.write_bytes(bytes(FIELD_COUNT * FIELD.size))

@@ -1,8 +1,9 @@
 /* Preloaded into any broker, this imitates a slower disk, and a machine with many cores.
  *
- *   SLOW_SYNC_US  the least time of an fdatasync, in microseconds
- *   SLOW_CORES    the number of cores that the program is told it has
- *   SLOW_CONTROL  a file with a `struct control`, which another process fills in once the clients are connected
+ *   SLOW_SYNC_US      the least time of an fdatasync, in microseconds
+ *   SLOW_SYNC_SERIAL  1 for a disk that takes one fdatasync of the process at a time, in the order of the calls
+ *   SLOW_CORES        the number of cores that the program is told it has
+ *   SLOW_CONTROL      a file with a `struct control`, which another process fills in once the clients are connected
  *
  * With a factor of N, the program's clocks run N times slower, its timed waits last N times as long, and each thread
  * sleeps N - 1 times as long as it has computed. N threads then fit on one real core, and each seems to have its own.
@@ -68,6 +69,7 @@ enum payment { AFTER_A_STEP, AT_ONCE };
 
 static volatile struct control *control;
 static int64_t sync_ns, cpu_clock_cost_ns;
+static bool is_disk_serial;
 static __thread __attribute__((tls_model("initial-exec"))) struct account account;
 
 /* Real and slowed time */
@@ -260,8 +262,52 @@ ssize_t writev(int fd, const struct iovec *parts, int count) {
     return REAL(writev)(fd, parts, count);
 }
 
+/* Syncs */
+
+/* The queue of a disk that takes one sync at a time. A mutex alone would let a late caller overtake the others. */
+static struct {
+    pthread_mutex_t mutex;
+    pthread_cond_t turn_ended;
+    uint64_t next_ticket, current_ticket;
+    /* When the latest sync ends, by CLOCK_MONOTONIC. Only the thread whose turn it is uses this. */
+    int64_t busy_until_ns;
+} disk = {.mutex = PTHREAD_MUTEX_INITIALIZER, .turn_ended = PTHREAD_COND_INITIALIZER};
+
+static void await_turn(void) {
+    pthread_mutex_lock(&disk.mutex);
+    uint64_t ticket = disk.next_ticket++;
+    while (disk.current_ticket != ticket) pthread_cond_wait(&disk.turn_ended, &disk.mutex);
+    pthread_mutex_unlock(&disk.mutex);
+}
+
+static void end_turn(void) {
+    pthread_mutex_lock(&disk.mutex);
+    disk.current_ticket++;
+    pthread_cond_broadcast(&disk.turn_ended);
+    pthread_mutex_unlock(&disk.mutex);
+}
+
+/* A caller books the disk's time in its turn, and sleeps afterwards. So the next sync begins when this one ends, as on
+ * a real disk, and not when this thread has woken up. */
+static int sync_serially(int fd) {
+    await_turn();
+
+    int64_t now = real_now(CLOCK_MONOTONIC);
+    int64_t begin = disk.busy_until_ns > now ? disk.busy_until_ns : now;
+    int64_t end = begin + sync_ns * factor();
+    disk.busy_until_ns = end;
+    int result = REAL(fdatasync)(fd), saved_errno = errno;
+
+    end_turn();
+    if (sync_ns) real_sleep_until(end);
+
+    errno = saved_errno;
+    return result;
+}
+
 int fdatasync(int fd) {
     pay(AT_ONCE);
+    if (is_disk_serial) return sync_serially(fd);
 
     int64_t end = real_now(CLOCK_MONOTONIC) + sync_ns * factor();
     int result = REAL(fdatasync)(fd);
@@ -314,6 +360,9 @@ static int64_t measure_cpu_clock_cost(void) {
 __attribute__((constructor)) static void start(void) {
     const char *sync_us = getenv("SLOW_SYNC_US"), *control_path = getenv("SLOW_CONTROL");
     if (sync_us) sync_ns = atol(sync_us) * 1000;
+
+    const char *serial = getenv("SLOW_SYNC_SERIAL");
+    is_disk_serial = serial && atoi(serial);
     if (!control_path) return;
 
     cpu_clock_cost_ns = measure_cpu_clock_cost();

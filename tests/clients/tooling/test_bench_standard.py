@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import pytest
 
@@ -36,6 +37,20 @@ def locked_mutex():
 
 def after(now):
     return (ctypes.c_long * 2)(*divmod(int((now + seconds) * 1e9), 10**9))
+"""
+SYNC_S = 0.4
+# Four threads each begin a sync during the first one's. The program prints when each has ended.
+STAGGERED_SYNCS = f"""
+import concurrent.futures, os, tempfile, time
+
+def sync(place):
+    time.sleep(place * {SYNC_S} / 4)
+    os.fdatasync(file)
+    return time.monotonic() - began
+
+with tempfile.TemporaryFile(dir="/dev/shm") as file, concurrent.futures.ThreadPoolExecutor(4) as pool:
+    began = time.monotonic()
+    print(list(pool.map(sync, range(4))))
 """
 
 
@@ -74,6 +89,19 @@ def test_a_timed_wait_lasts_as_long_as_the_slowed_clock_says(work, wait):
 def test_an_imitated_machine_has_its_cores_and_no_waits_for_them(work):
     program = "import os; print(len(os.sched_getaffinity(0)), libc.open64(b'/proc/self/schedstat', 0), flush=True)"
     assert run_slowed(work, program)[0].split() == ["16", "-1"]
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("is_serial", [False, True], ids=["parallel", "serial"])
+def test_syncs_overlap_unless_the_disk_takes_them_in_turn(work: Path, is_serial: bool) -> None:
+    environment = os.environ | Imitation(work, SYNC_S * 1000, is_serial=is_serial).environment
+    command = [sys.executable, "-c", STAGGERED_SYNCS]
+    ends_s = json.loads(subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True).stdout)
+
+    if is_serial:
+        assert all(end_s >= (place + 1) * SYNC_S for place, end_s in enumerate(ends_s)), ends_s
+    else:
+        assert SYNC_S <= max(ends_s) < len(ends_s) * SYNC_S, ends_s
 
 
 @pytest.mark.long
