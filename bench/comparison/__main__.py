@@ -14,12 +14,11 @@ from ..harness.results import Section
 from ..harness.run import Suite, main
 from ..harness.targets import Fleet
 from . import chart, report, rounds
-from .rows import ROWS
+from .rows import FLEET_TABLE, MAIN_TABLE, PARTITIONS_TABLE, RETURN_TABLE, ROWS
 
 PAGE = pages.DOCS / "reference" / "benchmarks.md"
 NAMES = tuple(row.name for row in ROWS)
-FLEET = tuple(row.name for row in ROWS if row.reference.kind.startswith("bridged") or row.name == "fleet-storm")
-PARTITIONS, RETURN = "fleet-partitions", "fleet-return"
+PUBLISHED = (*FLEET_TABLE, *PARTITIONS_TABLE, *RETURN_TABLE, *MAIN_TABLE)
 ROUND_S_MAX = 30
 
 Work = Callable[[Context, Namespace], None]
@@ -75,14 +74,15 @@ def write_page(context: Context) -> None:
     """Rewrites each table of the manual whose rows all ran in full."""
     conditions = pages.conditions("make bench", context.results)
     for marker, names, table in (
-        ("fleet", [name for name in FLEET if name != PARTITIONS], report.fleet_table),
-        (PARTITIONS, [PARTITIONS], report.fleet_table),
-        (RETURN, [RETURN], report.plain_table),
+        ("fleet", FLEET_TABLE, report.fleet_table),
+        ("fleet-partitions", PARTITIONS_TABLE, report.fleet_table),
+        ("fleet-return", RETURN_TABLE, report.plain_table),
     ):
-        lines = report.lines_of(context.results, names)
+        lines = report.published_lines(context.results, names)
         if all(line.is_whole(context.rounds) for line in lines):
             pages.write(context, PAGE, f"make bench, {marker}", table(lines), conditions)
-    others = report.lines_of(context.results, [name for name in NAMES if name not in (*FLEET, RETURN)])
+
+    others = report.published_lines(context.results, MAIN_TABLE)
     if all(line.is_whole(context.rounds) for line in others):
         if pages.write(context, PAGE, "make bench", report.main_table(others), conditions):
             PAGE.with_name(report.CHART).write_text(chart.svg(others))
@@ -102,9 +102,11 @@ SUITE = Suite(
     free_bytes_min=lambda names: (8 if "cluster-produce" in names else 4) << 30,
     minutes=35,
     extend=extend,
-    defaults=NAMES,
+    defaults=PUBLISHED,
     aliases={
-        "fleet-all": FLEET,
+        "all": NAMES,
+        "main": MAIN_TABLE,
+        "fleet-all": (*FLEET_TABLE, *PARTITIONS_TABLE),
         "mqtt-cost": ("mqtt-qos0", "mqtt-qos1", "mqtt-qos2", "mqtt-defaults", "mqtt-defaults-qos0"),
         "kafka-cost": ("kafka-produce", "kafka-consume", "kafka-defaults"),
         "share": ("share-1", "share-16"),

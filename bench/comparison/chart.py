@@ -6,7 +6,7 @@ from statistics import median
 
 from .report import Line
 
-WIDTH, LABELS, BARS, STEP = 760, 320, 380, 22
+WIDTH, LABELS, BARS, STEP = 800, 360, 380, 22
 TEXT, BAR = "#7b838c", "#2f8fd8"
 # Longer bars are cut off; their labels give the ratio.
 RATIO_MAX = 3.0
@@ -30,18 +30,15 @@ def bar(line: Line, y: int) -> list[str]:
 
 
 def svg(lines: Sequence[Line]) -> str:
-    parts, y = [], 0
-    for is_higher, heading in (
-        (False, "Cost relative to Mosquitto or Kafka: lower is better"),
-        (True, "Rate relative to one node or to the disk: higher is better"),
-    ):
-        group = [line for line in lines if line.figure.higher_is_better == is_higher]
-        parts.append(text(8, y + 18, heading, 'font-weight="bold"'))
-        y += STEP + 8
-        parts.append(f'<path d="M{x_of(1)} {y - 4}v{STEP * len(group) + 2}" stroke="{TEXT}" stroke-dasharray="3"/>')
-        for line in group:
-            parts += bar(line, y)
-            y += STEP
+    y = STEP + 8
+    parts = [
+        text(8, 18, "Cost relative to Mosquitto or Kafka: lower is better", 'font-weight="bold"'),
+        f'<path d="M{x_of(1)} {y - 4}v{STEP * len(lines) + 2}" stroke="{TEXT}" stroke-dasharray="3"/>',
+    ]
+    for line in lines:
+        parts += bar(line, y)
+        y += STEP
+
     parts.append(text(8, y + 18, "The dashed line is a ratio of 1."))
     head = f'viewBox="0 0 {WIDTH} {y + 28}" width="{WIDTH}" font-family="sans-serif" font-size="13" fill="{TEXT}"'
     return "\n".join((f'<svg xmlns="http://www.w3.org/2000/svg" {head}>', *parts, "</svg>\n"))

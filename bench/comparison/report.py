@@ -58,6 +58,10 @@ def lines_of(results: Results, names: Sequence[str]) -> list[Line]:
     ]
 
 
+def published_lines(results: Results, names: Sequence[str]) -> list[Line]:
+    return [line for line in lines_of(results, names) if line.figure.is_published]
+
+
 def middle(values: list[float]) -> str:
     return str(number(median(values))) if values else "–"
 
@@ -130,7 +134,7 @@ def difference(ratios: Sequence[float]) -> str:
 def fleet_table(lines: Sequence[Line]) -> str:
     """For the manual, whose text describes the stack."""
     body = [(*cells_of(line)[:3], middle(line.reference), difference(line.ratios(line.reference))) for line in lines]
-    return markdown(("Load", "Unit", "Mainstem", "The stack", "Difference"), body)
+    return markdown(("Load", "Unit", "Mainstem, with fsync", "The stack, without", "Difference"), body)
 
 
 def plain_table(lines: Sequence[Line]) -> str:

@@ -1,6 +1,7 @@
 """The rows of the table: each one's load, what it is compared with, and its aims."""
 
-from dataclasses import dataclass
+from collections.abc import Collection
+from dataclasses import dataclass, replace
 
 from ..fleet import history, readings, storm, to_kafka
 from ..harness.setups import (
@@ -52,6 +53,8 @@ class Figure:
     higher_is_better: bool = False
     # The aim is a value in `unit`, not a ratio.
     aim_is_absolute: bool = False
+    # Otherwise only the report on the terminal has it.
+    is_published: bool = True
 
 
 @dataclass(frozen=True)
@@ -84,34 +87,39 @@ def rate(title: str, unit: str, aim: float) -> tuple[Figure]:
     return (Figure(title, "rate", unit, aim, higher_is_better=True),)
 
 
-def fleet_figures(title: str, aim: float = 0.4, consumer_aim: float = 1.5) -> tuple[Figure, ...]:
-    return (
+def fleet_figures(
+    title: str, aim: float = 0.4, consumer_aim: float = 1.5, published: Collection[str] = ("cpu_us",)
+) -> tuple[Figure, ...]:
+    figures = (
         *per_message(f"{title}, servers", aim),
         Figure(f"{title}, consumer", "consumer_cpu_us", "CPU-µs per message", consumer_aim),
         Figure(f"{title}, p50 latency", "p50_ms", "ms", 1.0),
         Figure(f"{title}, p99 latency", "p99_ms", "ms", 1.0),
     )
-
-
-def history_figures(title: str, key: str) -> tuple[Figure, ...]:
-    return (
-        Figure(title, f"{key}_rate", "messages/s", 1.0, higher_is_better=True),
-        Figure(f"{title}, CPU", f"{key}_cpu_us", "CPU-µs per message", None),
-    )
+    return tuple(replace(figure, is_published=figure.key in published) for figure in figures)
 
 
 ROWS = (
-    Row("fleet-production", to_kafka.load, PRODUCTION, BRIDGED_PRODUCTION, fleet_figures("Production fleet")),
-    Row("fleet-partitions", to_kafka.load, PARTITIONED, BRIDGED_PARTITIONED, fleet_figures("12 partitions")),
+    Row(
+        "fleet-production",
+        to_kafka.load,
+        PRODUCTION,
+        BRIDGED_PRODUCTION,
+        fleet_figures("Production fleet", published=("cpu_us", "consumer_cpu_us", "p50_ms", "p99_ms")),
+    ),
+    Row(
+        "fleet-partitions",
+        to_kafka.load,
+        PARTITIONED,
+        BRIDGED_PARTITIONED,
+        fleet_figures("12 partitions", published=("cpu_us", "p50_ms")),
+    ),
     Row(
         "fleet-storm",
         storm.load,
         PRODUCTION,
         MOSQUITTO_PRODUCTION,
-        (
-            Figure("Reconnecting after a kill, servers", "cpu_us", "CPU-µs per device", None),
-            Figure("Reconnecting after a kill, until the last CONNACK", "seconds", "s", None),
-        ),
+        (Figure("Reconnecting after a kill, until the last CONNACK", "seconds", "s", None),),
         restarts=True,
         rounds_max=3,
     ),
@@ -146,10 +154,8 @@ ROWS = (
         MOSQUITTO_PERSISTENT,
         (
             Figure("Queueing and delivering", "cpu_s", "CPU-s", 1.0),
-            Figure("Queueing", "queue_cpu_s", "CPU-s", None),
-            Figure("Delivering", "deliver_cpu_s", "CPU-s", None),
             Figure("Until all have their commands", "seconds", "s", None),
-            Figure("p99 latency of a live pair", "live_p99_ms", "ms", 100, aim_is_absolute=True),
+            Figure("p99 latency of a live pair", "live_p99_ms", "ms", 100, aim_is_absolute=True, is_published=False),
         ),
         restarts=True,
         rounds_max=3,
@@ -176,7 +182,7 @@ ROWS = (
         MOSQUITTO_NODELAY,
         (
             *per_message("MQTT QoS 1 at 1,000/s", 1.3),
-            Figure("MQTT QoS 1 at 1,000/s, latency", "p50_us", "µs, p50", 1.1),
+            Figure("MQTT QoS 1 at 1,000/s, latency", "p50_us", "µs, p50", 1.1, is_published=False),
         ),
     ),
     Row(
@@ -184,7 +190,7 @@ ROWS = (
         traffic.Messages(1, publishers=2000, rate=10_000),
         MAINSTEM_DEFAULT,
         MOSQUITTO,
-        per_message("MQTT 2,000 devices, 10,000/s, default flush", 1.0),
+        per_message("MQTT 2,000 devices, 10,000/s, only Mainstem syncs", 1.0),
     ),
     Row(
         "mqtt-connect",
@@ -223,14 +229,14 @@ ROWS = (
         traffic.Messages(1),
         MAINSTEM_DEFAULT,
         MOSQUITTO_DEFAULT,
-        per_message("MQTT 1 to 1, QoS 1, default settings", 1.0),
+        per_message("MQTT 1 to 1, QoS 1, defaults: only Mainstem syncs", 1.0),
     ),
     Row(
         "mqtt-defaults-qos0",
         traffic.Messages(0),
         MAINSTEM_DEFAULT,
         MOSQUITTO_DEFAULT,
-        per_message("MQTT 1 to 1, QoS 0, default settings", 1.0),
+        per_message("MQTT 1 to 1, QoS 0, defaults", 1.0),
     ),
     Row(
         "mqtt-history",
@@ -238,9 +244,9 @@ ROWS = (
         REPACKED,
         NOT_REPACKED,
         (
-            *history_figures("Catch-up of repacked history", "catch_up"),
-            *history_figures("Replay of repacked history", "replay"),
-            *history_figures("Replay of one device in 2,000", "device"),
+            Figure("Catch-up of repacked history", "catch_up_rate", "messages/s", 1.0, higher_is_better=True),
+            Figure("Replay of repacked history", "replay_rate", "messages/s", 1.0, higher_is_better=True),
+            Figure("Replay of one device in 2,000", "device_rate", "messages/s", 1.0, higher_is_better=True),
         ),
         restarts=True,
         rounds_max=3,
@@ -254,7 +260,13 @@ ROWS = (
         KAFKA,
         (Figure("Kafka produce, one 100 B record per request", "cpu_us", "CPU-µs per request", 0.15),),
     ),
-    Row("kafka-defaults", throughput.produce, MAINSTEM_DEFAULT, KAFKA, per_gb("Kafka produce, default settings", None)),
+    Row(
+        "kafka-defaults",
+        throughput.produce,
+        MAINSTEM_DEFAULT,
+        KAFKA,
+        per_gb("Kafka produce, defaults: only Mainstem syncs", None),
+    ),
     *(
         Row(
             f"share-{count}",
@@ -284,7 +296,27 @@ ROWS = (
         throughput.replicated,
         THREE_NODES_DEFAULT,
         DISK,
-        rate("Three replicas, 1 MB batches, default flush", "MB/s", 0.9),
+        rate("Three replicas, 1 MB batches, with fsync", "MB/s", 0.9),
         rounds_max=3,
     ),
+)
+
+# The rows of the manual's tables. All other rows run only when they are asked for.
+FLEET_TABLE = ("fleet-production", "fleet-storm", "fleet", "fleet-bytes")
+PARTITIONS_TABLE = ("fleet-partitions",)
+RETURN_TABLE = ("fleet-return",)
+MAIN_TABLE = (
+    "mqtt-qos0",
+    "mqtt-qos1",
+    "mqtt-fan-out-qos1",
+    "mqtt-paced",
+    "mqtt-devices",
+    "mqtt-connect",
+    "mqtt-idle",
+    "mqtt-defaults",
+    "kafka-produce",
+    "kafka-consume",
+    "kafka-small",
+    "kafka-defaults",
+    "share-16",
 )

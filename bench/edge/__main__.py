@@ -7,9 +7,8 @@ import time
 from argparse import Namespace
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from pathlib import Path
 
-from ..harness import pages, targets, wire
+from ..harness import pages, process, targets, wire
 from ..harness.context import Context
 from ..harness.results import Section
 from ..harness.run import Suite, main
@@ -40,8 +39,8 @@ WARM_UP_S, MEASURED_S, DAY_S = 20, 120, 86_400
 
 
 def written_bytes(node: targets.Mainstem) -> int:
-    counters = dict(line.split(": ") for line in Path(f"/proc/{node.pid}/io").read_text().splitlines())
-    return int(counters["write_bytes"])
+    assert node.pid is not None
+    return process.written_bytes(node.pid)
 
 
 def send(load: Load, device: Client, hub: Client, seconds: int) -> None:

@@ -15,6 +15,12 @@ def cpu_seconds(pid):
     return time.clock_gettime((~pid << 3) | 2)
 
 
+def written_bytes(pid: int) -> int:
+    """The bytes that the process has caused to be sent to a disk, by the kernel's count."""
+    counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return int(counters["write_bytes"])
+
+
 def resident_mib(pid):
     """VmRSS of /proc/PID/status in MiB."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():

@@ -15,6 +15,7 @@ from .node import SmallNode
 PAGE = pages.DOCS / "reference" / "benchmarks.md"
 CAPACITY = "capacity"
 FACTORS = {"1 ×": 1, "3 ×": 3, "10 ×": 10}
+PUBLISHED = (CAPACITY, "1 ×", "10 ×")
 LOADS: dict[str, type[Load]] = {"connects": Connects, "publishers": Publishers, "readers": Readers}
 TITLES = {"connects": "Connects", "publishers": "Publishers", "readers": "Slow readers"}
 SECTIONS = tuple(Section(name, TITLES[name], (CAPACITY, *FACTORS), tuple(Figure), "") for name in LOADS)
@@ -47,7 +48,7 @@ def useful_share(results: Results, name: str, column: str) -> float | None:
 
 def tables(context: Context, options: Namespace) -> str:
     """A full run without failures also writes the table to the manual."""
-    results, body = context.results, []
+    results, body, published = context.results, [], []
     offered_title, useful_title, *other_titles = Figure
     head = ("Load", offered_title, useful_title, "Of the peak", *other_titles)
 
@@ -56,12 +57,15 @@ def tables(context: Context, options: Namespace) -> str:
             offered, useful, *others = (results.cell(name, figure, column) for figure in Figure)
             share = useful_share(results, name, column)
             share_text = "–" if share is None else f"{share:.0%}"
-            body.append((f"{TITLES[name]}, {column}", offered, useful, share_text, *others))
+            row = (f"{TITLES[name]}, {column}", offered, useful, share_text, *others)
+            body.append(row)
+            if column in PUBLISHED:
+                published.append(row)
 
     if options.names == list(LOADS) and not (options.quick or context.problems or results.reasons):
         # The CPU figures only show whether the run was valid.
         width = head.index(Figure.NODE_CPU)
-        table = pages.markdown(head[:width], [row[:width] for row in body])
+        table = pages.markdown(head[:width], [row[:width] for row in published])
         pages.write(context, PAGE, "make bench, overload", table, pages.conditions("make bench CASE=overload", results))
 
     return pages.markdown(head, body)

@@ -11,7 +11,7 @@ from ..harness import pages, setups
 from ..harness.context import Context
 from ..harness.results import Results, Section, number
 from ..harness.run import Suite, main
-from . import brokers
+from . import brokers, durable
 from .imitation import Imitation
 from .loads import BASIC, BUSY_CORES, CPU, ENTERPRISE, P50, P99, Load, Timing, measure
 
@@ -129,18 +129,30 @@ def summary(results: Results, heading: str, loads: Sequence[Load], columns: Sequ
 
 
 def tables(context: Context, options: Namespace) -> str:
-    """A full run at the defaults, without failures, also writes the manual's tables."""
+    """Also writes each of the manual's tables whose loads all ran in full, at the defaults and without failures."""
     results = context.results
-    is_full = not options.quick and context.rounds >= pages.ROUNDS_MIN and len(options.names) == len(LOADS)
-    has_defaults = options.sync_ms == SYNC_MS and not options.sync_serial and not options.set and options.warm_up is None
+    is_full = not options.quick and context.rounds >= pages.ROUNDS_MIN
+    has_defaults = not options.set and options.warm_up is None
+    has_default_disk = options.sync_ms == SYNC_MS and not options.sync_serial
+    incomplete = {name for name, _, _ in results.reasons}
 
-    if is_full and has_defaults and not context.problems and not results.reasons:
+    def can_publish(loads: Sequence[Load]) -> bool:
+        has_all = all(load.name in options.names and load.name not in incomplete for load in loads)
+        return is_full and has_defaults and has_all and not context.problems
+
+    if can_publish(durable.LOADS):
+        conditions = pages.conditions("CASE=standard scripts/bench --only durable", results)
+        pages.write(context, PAGE, "make bench, durable", durable.table(results), conditions)
+
+    if can_publish(LOADS) and has_default_disk:
         basic = summary(results, "Basic set", BASIC, (OURS, OURS_UNSYNCED, MOSQUITTO))
         enterprise = summary(results, f"Enterprise set, {CORES} imitated cores", ENTERPRISE, (OURS,))
         machine = pages.machine("make bench CASE=standard", results)
         pages.write(context, PAGE, "make bench, standard", basic, enterprise, machine)
 
-    return str(results.markdown(options.names))
+    report = str(results.markdown(options.names))
+    has_durable = any(load.name in options.names for load in durable.LOADS)
+    return f"{report}\n\n{durable.table(results)}" if has_durable else report
 
 
 def verdict(results: Results) -> list[str]:
@@ -164,7 +176,7 @@ def at_most(limit: float) -> Callable[[str], float]:
 
 def extend(parser: ArgumentParser) -> None:
     parser.add_argument(
-        "--sync-ms", type=at_most(SYNC_MS_MAX), default=SYNC_MS, help=f"the time of a sync (default {SYNC_MS})"
+        "--sync-ms", type=at_most(SYNC_MS_MAX), default=SYNC_MS, help=f"an imitated sync's time (default {SYNC_MS})"
     )
     parser.add_argument("--sync-serial", action="store_true", help="the imitated disk takes one sync at a time")
     parser.add_argument(
@@ -174,17 +186,21 @@ def extend(parser: ArgumentParser) -> None:
 
 
 LOADS = (*BASIC, *ENTERPRISE)
-WORK: dict[str, Callable[[Context, Namespace], None]] = {load.name: partial(run, load) for load in LOADS}
+WORK: dict[str, Callable[[Context, Namespace], None]] = {
+    **{load.name: partial(run, load) for load in LOADS},
+    **{load.name: partial(durable.run, load) for load in durable.LOADS},
+}
+SETS = {"basic": BASIC, "enterprise": ENTERPRISE, "durable": durable.LOADS}
 SUITE = Suite(
     program="CASE=standard scripts/bench",
     description="The loads of the Open MQTT Benchmark Suite: latency first, and CPU beside it",
-    sections=tuple(map(section_of, LOADS)),
+    sections=(*map(section_of, LOADS), *durable.SECTIONS),
     work=WORK,
     free_bytes_min=lambda names: 1 << 30,
     minutes=30,
     extend=extend,
     verdict=verdict,
-    aliases={"basic": [load.name for load in BASIC], "enterprise": [load.name for load in ENTERPRISE]},
+    aliases={name: [load.name for load in loads] for name, loads in SETS.items()},
     tables=tables,
     rounds=pages.ROUNDS_MIN,
 )

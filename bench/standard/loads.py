@@ -2,9 +2,10 @@
 
 import json
 import subprocess
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Self
 
 from ..harness import process
 from ..harness.context import ClientError
@@ -22,12 +23,8 @@ class Load:
     shape: Literal["p2p", "fanin", "fanout"]
     publishers: int
     subscribers: int
-    # The publishes a second of all publishers.
+    # The publishes a second of all publishers, or 0 for full speed.
     rate: float
-
-    @property
-    def deliveries_per_second(self) -> float:
-        return self.rate * self.subscribers if self.shape == "fanout" else self.rate
 
     def scaled(self, share: float) -> "Load":
         """The same shape with a share of the clients and of the deliveries."""
@@ -62,58 +59,96 @@ class Timing:
 
 @dataclass(frozen=True)
 class Running:
-    """A broker that serves."""
+    """A broker that serves, with a process and an MQTT port for each node."""
 
-    pid: int
-    port: int
+    pids: Sequence[int]
+    ports: Sequence[int]
     # None unless the broker runs on imitated cores.
     slowing: Imitation | None = None
 
     def cpu_seconds(self) -> float:
-        return self.slowing.computed_seconds() if self.slowing else float(process.cpu_seconds(self.pid))
+        return self.slowing.computed_seconds() if self.slowing else float(sum(map(process.cpu_seconds, self.pids)))
+
+    def written_bytes(self) -> int:
+        return sum(map(process.written_bytes, self.pids))
+
+
+@dataclass(frozen=True)
+class Usage:
+    """What happened during the measured time."""
+
+    published: int
+    delivered: int
+    cpu_seconds: float
+    written_bytes: int
+
+
+class Generator:
+    """A process of load.c. Call `measure`, and then `finish`."""
+
+    def __init__(self, work: Path, load: Load, timing: Timing, broker: Running) -> None:
+        self.broker = broker
+        factor = broker.slowing.factor if broker.slowing else 1
+        command = [program(SOURCE, work), ",".join(map(str, broker.ports)), load.shape, load.publishers]
+        command += [load.subscribers, load.rate, timing.warm_up_s, timing.measured_s, factor]
+
+        pipe = subprocess.PIPE
+        self.process = subprocess.Popen(list(map(str, command)), stdin=pipe, stdout=pipe, stderr=pipe, text=True)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with self.process:
+            self.process.kill()
+
+    def measure(self) -> Usage:
+        """Returns at the end of the measured time, however far the broker is behind."""
+        assert self.process.stdin
+        self.await_phase("ready")
+        if self.broker.slowing:
+            self.broker.slowing.begin_slowing()
+        self.process.stdin.close()
+
+        self.await_phase("begin")
+        cpu_before, bytes_before = self.broker.cpu_seconds(), self.broker.written_bytes()
+        self.await_phase("end")
+        cpu_after, bytes_after = self.broker.cpu_seconds(), self.broker.written_bytes()
+
+        counts = json.loads(self.next_line())
+        return Usage(counts["published"], counts["delivered"], cpu_after - cpu_before, bytes_after - bytes_before)
+
+    def finish(self) -> dict[str, float]:
+        """Returns the latencies, and fails unless every message is delivered."""
+        return dict(json.loads(self.next_line()))
+
+    def await_phase(self, phase: str) -> None:
+        if (line := self.next_line().strip()) != phase:
+            raise ClientError(f"the generator printed {line!r} instead of {phase!r}")
+
+    def next_line(self) -> str:
+        assert self.process.stdout and self.process.stderr
+        if not (line := self.process.stdout.readline()):
+            raise ClientError(self.process.stderr.read().strip() or f"the generator ended with {self.process.wait()}")
+        return str(line)
+
+
+def require_offered(load: Load, timing: Timing, usage: Usage) -> None:
+    if usage.published < timing.offered_share_min * load.rate * timing.measured_s:
+        share = usage.published / (load.rate * timing.measured_s)
+        raise ClientError(f"the generator offered only {share:.0%} of the rate: the machine is too busy")
 
 
 def measure(work: Path, load: Load, timing: Timing, broker: Running) -> dict[str, float]:
     """Fails unless every message is delivered."""
-    factor = broker.slowing.factor if broker.slowing else 1
-    command = [program(SOURCE, work), broker.port, load.shape, load.publishers, load.subscribers, load.rate]
-    command += [timing.warm_up_s, timing.measured_s, factor]
+    with Generator(work, load, timing, broker) as generator:
+        usage = generator.measure()
+        result = generator.finish()
 
-    pipe = subprocess.PIPE
-    with subprocess.Popen(list(map(str, command)), stdin=pipe, stdout=pipe, stderr=pipe, text=True) as generator:
-        assert generator.stdin and generator.stdout and generator.stderr
-        lines, errors = generator.stdout, generator.stderr
-
-        def next_line() -> str:
-            if not (line := lines.readline()):
-                raise ClientError(errors.read().strip() or f"the generator ended with {generator.wait()}")
-            return str(line)
-
-        def cpu_seconds_at(phase: str) -> float:
-            if (line := next_line().strip()) != phase:
-                raise ClientError(f"the generator printed {line!r} instead of {phase!r}")
-            return broker.cpu_seconds()
-
-        try:
-            cpu_seconds_at("ready")
-            if broker.slowing:
-                broker.slowing.begin_slowing()
-            generator.stdin.close()
-
-            cpu_before = cpu_seconds_at("begin")
-            cpu_seconds = cpu_seconds_at("end") - cpu_before
-            result = json.loads(next_line())
-        finally:
-            generator.kill()
-
-    deliveries = result["deliveries"]
-    offered_share = deliveries / (load.deliveries_per_second * timing.measured_s)
-    if offered_share < timing.offered_share_min:
-        raise ClientError(f"the generator offered only {offered_share:.0%} of the rate: the machine is too busy")
-
+    require_offered(load, timing, usage)
     return {
         P50: result["p50_ms"],
         P99: result["p99_ms"],
-        CPU: cpu_seconds / deliveries * 1e6,
-        BUSY_CORES: cpu_seconds / timing.measured_s,
+        CPU: usage.cpu_seconds / result["deliveries"] * 1e6,
+        BUSY_CORES: usage.cpu_seconds / timing.measured_s,
     }

@@ -1,8 +1,9 @@
-/* The loads of the Open MQTT Benchmark Suite, from one thread, for a broker on 127.0.0.1: QoS 1 and 16 bytes.
+/* The loads of the Open MQTT Benchmark Suite, from one thread, for brokers on 127.0.0.1: QoS 1 and 16 bytes.
  *
- *   load PORT SHAPE PUBLISHERS SUBSCRIBERS RATE WARM_UP_S MEASURED_S FACTOR
+ *   load PORTS SHAPE PUBLISHERS SUBSCRIBERS RATE WARM_UP_S MEASURED_S FACTOR
  *
- * Publisher N sends to test/N. The publishers take turns, at RATE messages a second in all. SHAPE is one of:
+ * The clients are spread over PORTS, a list with commas. Publisher N sends to test/N. The publishers take turns, at RATE
+ * messages a second in all. With a RATE of 0, each keeps a window of messages in flight instead. SHAPE is one of:
  *
  *   p2p     subscriber N reads test/N
  *   fanin   all subscribers share $share/benchmark/test/#, with MQTT 5
@@ -10,9 +11,10 @@
  *
  * FACTOR is that of slow.c, or 1. All rates and times in the arguments and the result are those of the slowed clock.
  *
- * The program prints "ready" once the clients are connected, "begin" and "end" around the measurement, and then one
- * line of JSON. It fails unless the number of deliveries is right. A latency runs from the write to the kernel's stamp
- * on the arriving segment, so it leaves out the time for which this program waits for a core. */
+ * The program prints "ready" once the clients are connected, and "begin" and "end" around the measurement. A line of
+ * JSON with the counts between those two follows at once, and another with the latencies once all messages have arrived.
+ * It fails unless the number of deliveries is right. A latency runs from the write to the kernel's stamp on the
+ * arriving segment, so it leaves out the time for which this program waits for a core. */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <errno.h>
@@ -48,11 +50,16 @@ enum {
     READ_BYTES_MAX = 1 << 16,
     /* So many subscriptions fit in one SUBSCRIBE. */
     FAN_OUT_TOPICS_MAX = 64,
+    PORTS_MAX = 8,
+    /* At full speed: the most unacknowledged messages of a publisher, and the most undelivered ones of all. */
+    WINDOW = 20,
+    UNDELIVERED_MAX = 1000,
 };
 
 struct client {
     int fd;
     uint16_t packet_id;
+    int unacknowledged;
     /* The beginning of a packet whose end has not arrived. */
     uint8_t *partial;
     size_t partial_bytes;
@@ -60,7 +67,7 @@ struct client {
 
 static struct {
     enum shape shape;
-    int port, publishers, subscribers, factor;
+    int ports[PORTS_MAX], port_count, publishers, subscribers, factor;
     double rate, warm_up_s, measured_s;
 } load;
 
@@ -97,6 +104,8 @@ static int64_t now_ns(void) {
 }
 
 static bool speaks_mqtt_5(void) { return load.shape == FAN_IN; }
+
+static bool is_at_full_speed(void) { return load.rate == 0; }
 
 static int64_t deliveries_per_publish(void) { return load.shape == FAN_OUT ? load.subscribers : 1; }
 
@@ -143,8 +152,8 @@ static void send_packet(struct client *client, enum packet_type type, int flags,
     send_bytes(client, packet, put_packet(packet, type, flags, body, end));
 }
 
-static int open_socket(void) {
-    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(load.port)};
+static int open_socket(int port) {
+    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(port)};
     address.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
     int fd = socket(AF_INET, SOCK_STREAM, 0);
     if (fd < 0 || connect(fd, (struct sockaddr *)&address, sizeof address)) fail("failed to connect: %m");
@@ -164,7 +173,7 @@ static int open_socket(void) {
 static void send_connect(int number) {
     enum { CLEAN_START = 2 };
     struct client *client = &clients[number];
-    client->fd = open_socket();
+    client->fd = open_socket(load.ports[number % load.port_count]);
     epoll_ctl(queue, EPOLL_CTL_ADD, client->fd, &(struct epoll_event){.events = EPOLLIN, .data.ptr = client});
 
     char client_id[32];
@@ -196,11 +205,14 @@ static void send_subscribe(int subscriber) {
     requests++;
 }
 
-/* Publishes from the publisher whose turn it is. The payload begins with the time. */
-static void publish_next(void) {
-    int publisher = published++ % load.publishers;
-    struct client *client = &clients[load.subscribers + publisher];
+static struct client *client_of(int publisher) { return &clients[load.subscribers + publisher]; }
+
+/* The payload begins with the time. */
+static uint8_t *put_publish(uint8_t *to, int publisher) {
+    struct client *client = client_of(publisher);
     client->packet_id = client->packet_id % UINT16_MAX + 1;
+    client->unacknowledged++;
+    published++;
 
     uint8_t body[PACKET_BYTES_MAX];
     uint8_t *payload = put_no_properties(put_u16(put_topic(body, publisher), client->packet_id));
@@ -208,7 +220,23 @@ static void publish_next(void) {
     memset(payload, 'x', PAYLOAD_BYTES);
     memcpy(payload, &published_ns, sizeof published_ns);
 
-    send_packet(client, PUBLISH, QOS << 1, body, payload + PAYLOAD_BYTES);
+    return put_packet(to, PUBLISH, QOS << 1, body, payload + PAYLOAD_BYTES);
+}
+
+/* Publishes from the publisher whose turn it is. */
+static void publish_next(void) {
+    int publisher = published % load.publishers;
+    uint8_t packet[PACKET_BYTES_MAX];
+    send_bytes(client_of(publisher), packet, put_publish(packet, publisher));
+}
+
+/* Publishes in one write as many messages as the publisher's window has room for. */
+static void fill_window(int publisher) {
+    struct client *client = client_of(publisher);
+    uint8_t packets[WINDOW * PACKET_BYTES_MAX], *end = packets;
+    while (client->unacknowledged < WINDOW) end = put_publish(end, publisher);
+
+    if (end > packets) send_bytes(client, packets, end);
 }
 
 /* Receiving */
@@ -240,6 +268,7 @@ static void count_delivery(const struct packet *publish, int64_t arrived_ns) {
     memcpy(&published_ns, publish->end - PAYLOAD_BYTES, sizeof published_ns);
     delivered++;
 
+    if (is_at_full_speed()) return;
     if (published_ns < measurement.from_ns || published_ns >= measurement.until_ns) return;
     if (measurement.count == measurement.capacity) fail("the broker delivered messages more than once");
     measurement.latencies_ns[measurement.count++] = (arrived_ns - published_ns) / load.factor;
@@ -288,6 +317,7 @@ static void receive(struct client *client) {
     const uint8_t *at = input, *end = input + client->partial_bytes + length;
     uint8_t *output_end = output;
     for (struct packet packet; parse_packet(at, end, &packet); at = packet.end) {
+        if (packet.type == PUBACK) client->unacknowledged--;
         output_end = handle_packet(&packet, arrived_ns, output_end);
     }
     if (output_end > output) send_bytes(client, output, output_end);
@@ -321,8 +351,16 @@ static void await_deliveries(void) { await_count(&delivered, published * deliver
 
 /* The phases of a run */
 
+static void parse_ports(char *list) {
+    for (char *port = strtok(list, ","); port; port = strtok(NULL, ",")) {
+        if (load.port_count == PORTS_MAX) fail("PORTS takes at most %d ports", PORTS_MAX);
+        load.ports[load.port_count++] = atoi(port);
+    }
+    if (!load.port_count) fail("PORTS is empty");
+}
+
 static void parse_arguments(int count, char **words) {
-    if (count != 9) fail("usage: load PORT SHAPE PUBLISHERS SUBSCRIBERS RATE WARM_UP_S MEASURED_S FACTOR");
+    if (count != 9) fail("usage: load PORTS SHAPE PUBLISHERS SUBSCRIBERS RATE WARM_UP_S MEASURED_S FACTOR");
 
     if (!strcmp(words[2], "p2p")) {
         load.shape = P2P;
@@ -334,7 +372,7 @@ static void parse_arguments(int count, char **words) {
         fail("SHAPE must be p2p, fanin or fanout");
     }
 
-    load.port = atoi(words[1]);
+    parse_ports(words[1]);
     load.publishers = atoi(words[3]);
     load.subscribers = atoi(words[4]);
     load.rate = atof(words[5]);
@@ -342,9 +380,10 @@ static void parse_arguments(int count, char **words) {
     load.measured_s = atof(words[7]);
     load.factor = atoi(words[8]);
 
-    if (load.publishers < 1 || load.subscribers < 1 || load.factor < 1 || load.rate <= 0 || load.measured_s <= 0) {
-        fail("the counts, the rate, the measured time and the factor must be positive");
+    if (load.publishers < 1 || load.subscribers < 1 || load.factor < 1 || load.measured_s <= 0) {
+        fail("the counts, the measured time and the factor must be positive");
     }
+    if (load.rate < 0) fail("the rate must not be negative");
     if (load.shape == P2P && load.publishers != load.subscribers) fail("p2p needs a subscriber for each publisher");
     if (load.shape == FAN_OUT && load.publishers > FAN_OUT_TOPICS_MAX) {
         fail("fanout takes at most %d publishers", FAN_OUT_TOPICS_MAX);
@@ -382,7 +421,7 @@ static void introduce_publishers(void) {
 }
 
 /* Publishes at the load's rate until `end_ns`. The first publish is due at once. */
-static void publish_until(int64_t end_ns) {
+static void publish_paced(int64_t end_ns) {
     double interval_ns = SECOND_NS * load.factor / load.rate;
     int64_t start_ns = now_ns(), count = 0, due_ns = start_ns;
 
@@ -397,17 +436,45 @@ static void publish_until(int64_t end_ns) {
     }
 }
 
+/* A broker may acknowledge faster than it delivers, so the undelivered messages have a limit too. */
+static void publish_at_full_speed(int64_t end_ns) {
+    static int publisher;
+
+    while (now_ns() < end_ns) {
+        for (int turn = 0; turn < load.publishers; turn++) {
+            if (published - delivered / deliveries_per_publish() >= UNDELIVERED_MAX) break;
+
+            fill_window(publisher);
+            publisher = (publisher + 1) % load.publishers;
+        }
+        poll_clients(POLL_NS);
+    }
+}
+
+static void publish_until(int64_t end_ns) {
+    if (is_at_full_speed()) {
+        publish_at_full_speed(end_ns);
+    } else {
+        publish_paced(end_ns);
+    }
+}
+
 static int64_t real_ns(double slowed_s) { return slowed_s * load.factor * SECOND_NS; }
 
 static void measure(void) {
     measurement.capacity = (load.rate * load.measured_s + 2) * deliveries_per_publish();
     measurement.latencies_ns = calloc(measurement.capacity, sizeof(int64_t));
 
+    int64_t published_before = published, delivered_before = delivered;
     announce("begin");
     measurement.from_ns = now_ns();
     measurement.until_ns = measurement.from_ns + real_ns(load.measured_s);
     publish_until(measurement.until_ns);
     announce("end");
+
+    printf("{\"published\": %lld, \"delivered\": %lld}\n", (long long)(published - published_before),
+           (long long)(delivered - delivered_before));
+    fflush(stdout);
 }
 
 static int compare_latencies(const void *left, const void *right) {
@@ -417,7 +484,12 @@ static int compare_latencies(const void *left, const void *right) {
 
 static double quantile_ms(double share) { return measurement.latencies_ns[(int64_t)(share * measurement.count)] / 1e6; }
 
+/* At full speed a latency would only reflect the window, so there is none. */
 static void report(void) {
+    if (is_at_full_speed()) {
+        puts("{}");
+        return;
+    }
     if (!measurement.count) fail("no message was published during the measurement");
 
     qsort(measurement.latencies_ns, measurement.count, sizeof(int64_t), compare_latencies);

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -9,7 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from bench.comparison import rows
+from bench.harness.results import Results
+from bench.standard import durable
 from bench.standard.imitation import Imitation
+from bench.standard.loads import CPU, P50
 from harness.broker import binary
 from released import ROOT
 
@@ -104,6 +109,28 @@ def test_syncs_overlap_unless_the_disk_takes_them_in_turn(work: Path, is_serial:
         assert SYNC_S <= max(ends_s) < len(ends_s) * SYNC_S, ends_s
 
 
+def test_a_durable_cell_has_figures_only_if_most_rounds_were_sustained() -> None:
+    load, side, results = durable.LOADS[0], durable.SIDES[0], Results(durable.SECTIONS)
+    sustained = {durable.RATE: 1000, P50: 0.5, CPU: 80, durable.WRITTEN: 4096}
+
+    for values in (sustained, {durable.RATE: 300}, {durable.RATE: 0}):
+        results.add(load.name, side.column, values)
+    assert durable.cell(results, load, side) == "Not sustained: 300/s"
+
+    for values in (sustained, sustained):
+        results.add(load.name, side.column, values)
+    assert durable.cell(results, load, side) == "**0.50 ms**; 80.0 µs; 4,096 B"
+
+
+def test_the_manual_shows_exactly_the_published_figures() -> None:
+    page = (ROOT / "docs" / "reference" / "benchmarks.md").read_text()
+    names = (*rows.FLEET_TABLE, *rows.PARTITIONS_TABLE, *rows.RETURN_TABLE, *rows.MAIN_TABLE)
+    figures = {row.name: row.figures for row in rows.ROWS}
+
+    published = {(figure.title, name) for name in names for figure in figures[name] if figure.is_published}
+    assert set(re.findall(r"^\| (.*) \(`([a-z0-9-]+)`\) \|", page, re.MULTILINE)) == published
+
+
 @pytest.mark.long
 def test_a_quick_run_measures_every_load_for_both_binaries_and_leaves_the_manual(tmp_path):
     page = ROOT / "docs" / "reference" / "benchmarks.md"
@@ -119,8 +146,13 @@ def test_a_quick_run_measures_every_load_for_both_binaries_and_leaves_the_manual
     basic, enterprise = ("p2p-1k", "fanin-1k", "fanout-1k"), ("p2p-50k", "fanin-50k", "fanout-250k")
     expected = {(load, side) for load in basic + enterprise for side in ("Mainstem", "Baseline")}
     expected |= {(load, f"{side}, `flush=os`") for load in basic for side in ("Mainstem", "Baseline")}
-    assert latencies == expected
-    assert all(value["median"] > 0 for value in values)
+    assert {cell for cell in latencies if cell[0] in basic + enterprise} == expected
+    # A work directory in memory gets no writes.
+    assert all(value["median"] > 0 for value in values if value["row"] != durable.WRITTEN)
+
+    rates = {(value["section"], value["column"]) for value in values if value["row"] == durable.RATE}
+    columns = [f"{side}, {nodes}" for side in ("Mainstem", "Baseline") for nodes in ("one node", "three nodes")]
+    assert rates == {(load.name, column) for load in durable.LOADS for column in columns}
 
     assert done.stdout.count("On 16 imitated cores") == len(enterprise)
     assert page.read_text() == before
