@@ -41,7 +41,7 @@ use crate::{
         wills::{LateWills, Losses, Wills},
     },
     share::Shares,
-    sparkplug::{self, AliasHistoryCache},
+    sparkplug::{self, BirthSearchCache},
     starts::StartFinder,
     topic_changes::TopicChanges,
 };
@@ -278,7 +278,7 @@ impl Mqtt {
         let admin = MqttAdmin::start(AdminParts {
             rankings: RankingGate::default(),
             rebalance: RebalanceLease::default(),
-            alias_histories: AliasHistoryCache::default(),
+            birth_searches: BirthSearchCache::default(),
             core: core.clone(),
             rules,
             router,

@@ -54,7 +54,7 @@ pub fn shrink_together(partitions: &mut [&mut Tables], bytes_max: usize) -> u64 
                     Claim::WithinShare
                 };
                 let born = (sender.born.timestamp_ms, sender.born.offset);
-                ranked.push((claim, born, index, sender.key.clone(), sender.bytes));
+                ranked.push((claim, born, index, sender.key.clone()));
             }
         }
     }
@@ -63,10 +63,12 @@ pub fn shrink_together(partitions: &mut [&mut Tables], bytes_max: usize) -> u64 
     let mut total_bytes: usize = partitions.iter().map(|tables| tables.memory_bytes()).sum();
     let mut living = 0;
     while total_bytes > bytes_max
-        && let Some((claim, _, index, key, bytes)) = ranked.pop()
+        && let Some((claim, _, index, key)) = ranked.pop()
     {
-        partitions[index].remove(&key);
-        total_bytes -= bytes;
+        let tables = &mut partitions[index];
+        total_bytes -= tables.memory_bytes();
+        tables.remove(&key);
+        total_bytes += tables.memory_bytes();
         if claim != Claim::Ended {
             living += 1;
         }

@@ -10,7 +10,8 @@
 //!   birth.rs     the names and types that one birth declares
 //!   value.rs     from a typed value to JSON
 //!   tables.rs    the births of one partition, which turn its messages into readings
-//!   sequence.rs  the signs of a lost birth, a repeat or a step of the clock in the sequence numbers
+//!   numbering.rs the gaps in the sequence numbers, each of which may hide a birth
+//!   sequence.rs  the signs of a repeat or a step of the clock in those numbers
 //!   history.rs   the times at which a sender had other aliases
 //!   replay.rs    the messages that may be repeats although they are not older than their birth
 //!   eviction.rs  the choice of the births that full tables forget
@@ -20,6 +21,7 @@ mod birth;
 mod eviction;
 mod history;
 mod message;
+mod numbering;
 mod replay;
 mod sequence;
 mod tables;
@@ -33,7 +35,8 @@ pub use self::{
     birth::Birth,
     eviction::shrink_together,
     message::{expanded_bytes, is_costly, timestamp_of},
-    sequence::{Continuity, Discontinuity},
+    numbering::{Numbering, Stamp, Verdict},
+    sequence::Continuity,
     tables::{Decoded, Reading, Receipt, Tables},
     topic::{Kind, Topic, route_may_split},
 };

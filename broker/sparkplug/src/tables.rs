@@ -1,7 +1,8 @@
 //! Follows the births and deaths in one partition, and turns the partition's messages into readings.
 //!
 //! A *sender* is an edge node or a device. Its key is `GROUP/NODE/DEVICE`, with an empty device for
-//! the edge node, so an edge node's key is the prefix of the keys of its devices.
+//! the edge node, so an edge node's key is the prefix of the keys of its devices. The stored
+//! numbering of an edge node has the key `GROUP/NODE`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +14,7 @@ use mainstem_payload::wire::{Wire, put};
 use serde_json::Value;
 
 use crate::{
-    Birth, Error, Kind, Topic,
+    Birth, Error, Kind, Numbering, Stamp, Topic, Verdict,
     birth::{Table, put_number},
     eviction::{Candidate, shrink_together},
     history::History,
@@ -63,6 +64,10 @@ pub struct Tables {
     senders: BTreeMap<Arc<str>, SenderState>,
     /// The senders whose stored form has changed since [`Tables::take_changes`].
     changed: BTreeSet<Arc<str>>,
+    /// The numbering of each edge node that has a sender, by the edge node's key.
+    numberings: BTreeMap<String, Numbering>,
+    /// The edge nodes whose numbering has changed since [`Tables::take_numberings`].
+    renumbered: BTreeSet<String>,
     memory_bytes: usize,
 }
 
@@ -88,6 +93,10 @@ fn node_key(topic: &Topic<'_>) -> String {
 
 fn sender_key(topic: &Topic<'_>) -> Arc<str> {
     (node_key(topic) + topic.device.unwrap_or_default()).into()
+}
+
+fn numbering_bytes(node: &str) -> usize {
+    node.len() + Numbering::MEMORY_BYTES
 }
 
 /// Converts the metrics of a birth or a data message. `sent_ms` is the time of a metric without one.
@@ -229,6 +238,39 @@ impl Tables {
         receipt: Receipt,
         is_last_birth: impl FnOnce(Receipt) -> bool,
     ) -> Result<Decoded, Error> {
+        if topic.kind == Kind::Command {
+            return Ok(Decoded::default());
+        }
+
+        let node = node_key(topic);
+        let verdict = self.note_number(&node, topic, Stamp::of(topic, payload));
+        if verdict == Verdict::Gap {
+            self.outdate_with_devices(&node);
+        }
+
+        let decoded = self.decode(topic, payload, receipt, verdict, is_last_birth);
+        self.drop_unused_numbering(&node);
+        decoded
+    }
+
+    fn note_number(&mut self, node: &str, topic: &Topic<'_>, stamp: Option<Stamp>) -> Verdict {
+        self.renumbered.insert(node.to_owned());
+        let numbering = self.numberings.entry(node.to_owned()).or_insert_with(|| {
+            self.memory_bytes += numbering_bytes(node);
+            Numbering::default()
+        });
+        numbering.note(topic, stamp)
+    }
+
+    /// Applies a birth, data or a death, whose number has been noted with the result `verdict`.
+    fn decode(
+        &mut self,
+        topic: &Topic<'_>,
+        payload: &[u8],
+        receipt: Receipt,
+        verdict: Verdict,
+        is_last_birth: impl FnOnce(Receipt) -> bool,
+    ) -> Result<Decoded, Error> {
         let key = sender_key(topic);
         let node = node_key(topic);
         let latest_data_ms = self
@@ -238,17 +280,12 @@ impl Tables {
         let received_ms = u64::try_from(receipt.timestamp_ms).unwrap_or(0);
 
         match topic.kind {
-            Kind::Command => return Ok(Decoded::default()),
             // Even a birth that cannot be read ends the former aliases.
-            Kind::Birth => {
-                for ended in self.with_devices(&key) {
-                    self.outdate(&ended);
-                }
-            }
+            Kind::Birth => self.outdate_with_devices(&key),
             Kind::Death if Payload::parse(payload).is_err() => {
                 return Ok(self.mark_dead(&key, received_ms));
             }
-            Kind::Data | Kind::Death => {}
+            Kind::Data | Kind::Death | Kind::Command => {}
         }
 
         let payload = message::expand(payload)?;
@@ -260,7 +297,7 @@ impl Tables {
             && self.note_for_replay(&node, &key, seq, head.timestamp, &payload, receipt);
 
         if topic.kind == Kind::Birth {
-            self.advance(&node, &key, seq, head.timestamp);
+            self.advance(&node, seq);
             if let Some(node) = self.senders.get_mut(node.as_str()) {
                 node.sequence.clock_ms = head.timestamp.or(node.sequence.clock_ms);
             }
@@ -297,7 +334,6 @@ impl Tables {
             ended.retain(|stale| stale.sender != key || !declared.contains_key(&stale.name));
             decoded.readings.append(&mut ended);
 
-            self.remove(&key);
             self.insert(key.clone(), state);
             self.changed.insert(key);
             return Ok(decoded);
@@ -312,7 +348,7 @@ impl Tables {
 
         match (topic.kind, topic.device) {
             (Kind::Death, Some(_)) => {
-                self.advance(&node, &key, seq, head.timestamp);
+                self.advance(&node, seq);
                 Ok(self.mark_dead(&key, sent_ms))
             }
             (Kind::Death, None) => {
@@ -330,7 +366,11 @@ impl Tables {
                 } else {
                     self.table_for_data(&node, &key, seq, head.timestamp, &payload)
                 };
-                let decoded = read(&key, &payload, table.unwrap_or(&unknown), sent_ms)?;
+                let table = match table {
+                    Some(table) if verdict != Verdict::Doubtful => table,
+                    _ => &unknown,
+                };
+                let decoded = read(&key, &payload, table, sent_ms)?;
                 if let Some(state) = self.senders.get_mut(&key) {
                     for reading in &decoded.readings {
                         state.still_stale.remove(&reading.name);
@@ -405,10 +445,7 @@ impl Tables {
             return self.usable(key).map(|state| &*state.birth.table);
         }
 
-        // A message that is older than all of the sender's data repeats none of it.
-        let may_repeat = older_ms.is_none() || former_ms.is_some();
-        let repeatable_ms = if may_repeat { sent_ms } else { None };
-        self.advance(node, key, seq, repeatable_ms);
+        self.advance(node, seq);
         if let Some(SenderState { sequence, .. }) = self.senders.get_mut(node) {
             sequence.note_data_time(is_next == Some(true), sent_ms, payload);
         }
@@ -424,18 +461,17 @@ impl Tables {
 
     /// Notes the number of a message from an edge node or its devices. After a death, only the next
     /// number shows that the death was a late will, rather than that a birth is missing.
-    fn advance(&mut self, node: &str, key: &str, seq: Option<u8>, sent_ms: Option<u64>) {
+    fn advance(&mut self, node: &str, seq: Option<u8>) {
         let Some(state) = self.senders.get_mut(node) else {
             return;
         };
         let is_next = state.sequence.is_continued_by(seq) == Some(true);
-        let was_dead = state.revive();
-        if was_dead {
+        state.sequence.last = seq;
+
+        if state.revive() {
             self.changed.insert(node.into());
-        }
-        if state.sequence.advance(key, seq, sent_ms) || (was_dead && !is_next) {
-            for key in self.with_devices(node) {
-                self.outdate(&key);
+            if !is_next {
+                self.outdate_with_devices(node);
             }
         }
     }
@@ -484,6 +520,12 @@ impl Tables {
         }
     }
 
+    fn outdate_with_devices(&mut self, key: &str) {
+        for sender in self.with_devices(key) {
+            self.outdate(&sender);
+        }
+    }
+
     /// Returns the known senders among `key` and, if that is an edge node, its devices.
     fn with_devices(&self, key: &str) -> Vec<Arc<str>> {
         let later = self
@@ -499,7 +541,9 @@ impl Tables {
 
     fn insert(&mut self, key: Arc<str>, state: SenderState) {
         self.memory_bytes += state.memory_bytes(&key);
-        self.senders.insert(key, state);
+        if let Some(former) = self.senders.insert(key.clone(), state) {
+            self.memory_bytes -= former.memory_bytes(&key);
+        }
     }
 
     pub(crate) fn remove(&mut self, key: &str) {
@@ -507,11 +551,33 @@ impl Tables {
             self.memory_bytes -= state.memory_bytes(&key);
             self.changed.insert(key);
         }
+        if let Some(at) = key.rfind('/') {
+            self.drop_unused_numbering(&key[..=at]);
+        }
+    }
+
+    fn drop_unused_numbering(&mut self, node: &str) {
+        let first = self
+            .senders
+            .range::<str, _>((Bound::Included(node), Bound::Unbounded))
+            .next();
+        if first.is_none_or(|(sender, _)| !sender.starts_with(node)) {
+            self.drop_numbering(node);
+        }
+    }
+
+    fn drop_numbering(&mut self, node: &str) {
+        if let Some((node, _)) = self.numberings.remove_entry(node) {
+            self.memory_bytes -= numbering_bytes(&node);
+            self.renumbered.insert(node);
+        }
     }
 
     /// Forgets an edge node's last number, because the next message does not follow it in the log.
     pub fn forget_sequence(&mut self, topic: &Topic<'_>) {
-        if let Some(state) = self.senders.get_mut(node_key(topic).as_str()) {
+        let node = node_key(topic);
+        self.drop_numbering(&node);
+        if let Some(state) = self.senders.get_mut(node.as_str()) {
             state.sequence = Sequence::default();
             state.replay.restart(None, None);
         }
@@ -547,12 +613,37 @@ impl Tables {
         })
     }
 
-    /// Applies one item of [`Tables::take_changes`]. A corrupt item forgets the sender.
+    /// Like [`Tables::take_changes`], for the numberings of the edge nodes. Each message changes one, so
+    /// they are stored apart from the births, which can be large.
+    pub fn take_numberings(&mut self) -> impl Iterator<Item = (Arc<str>, Option<Vec<u8>>)> {
+        let renumbered = std::mem::take(&mut self.renumbered);
+        renumbered.into_iter().map(|node| {
+            let stored = self.numberings.get(&node).and_then(Numbering::encode);
+            (node.trim_end_matches('/').into(), stored)
+        })
+    }
+
+    /// Applies one item of [`Tables::take_changes`] or [`Tables::take_numberings`]. A corrupt item
+    /// forgets its sender or its numbering.
     pub fn load(&mut self, key: &str, stored: Option<&[u8]>) {
-        self.remove(key);
+        if key.matches('/').count() == 1 {
+            self.load_numbering(format!("{key}/"), stored);
+            return;
+        }
+
+        match stored.map(SenderState::decode) {
+            Some(Ok(state)) => self.insert(key.into(), state),
+            Some(Err(_)) | None => self.remove(key),
+        }
         self.changed.remove(key);
-        if let Some(Ok(state)) = stored.map(SenderState::decode) {
-            self.insert(key.into(), state);
+    }
+
+    fn load_numbering(&mut self, node: String, stored: Option<&[u8]>) {
+        self.drop_numbering(&node);
+        self.renumbered.remove(&node);
+        if let Some(Ok(numbering)) = stored.map(Numbering::decode) {
+            self.memory_bytes += numbering_bytes(&node);
+            self.numberings.insert(node, numbering);
         }
     }
 }

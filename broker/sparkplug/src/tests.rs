@@ -48,8 +48,8 @@ fn apply(tables: &mut Tables, topic: &str, seq: u64, parts: &[Vec<u8>]) -> Strin
     Vec::from_iter(readings.iter().map(|reading| &*reading.name)).join(" ")
 }
 
-/// Returns the tables of an edge node and its device, whose next number is 2.
-fn born() -> Tables {
+/// Returns the tables of an edge node, whose next number is 1.
+fn born_alone() -> Tables {
     let mut tables = Tables::default();
     let sent = message([(1, Varint(1000))]);
     apply(
@@ -58,6 +58,12 @@ fn born() -> Tables {
         0,
         &[sent, declared("a", 0, 0), declared("bdSeq", 9, 7)],
     );
+    tables
+}
+
+/// Returns the tables of an edge node and its device, whose next number is 2.
+fn born() -> Tables {
+    let mut tables = born_alone();
     apply(&mut tables, "DBIRTH/n/d", 1, &[declared("b", 1, 0)]);
     tables
 }
@@ -162,11 +168,14 @@ fn data_after_a_death_has_names_only_if_it_continues_the_numbers() {
 }
 
 #[test]
-fn lost_data_keeps_the_names_and_a_lost_birth_ends_them() {
+fn a_gap_ends_the_names_of_an_edge_node_and_its_devices_until_their_births() {
     let tables = &mut born();
-    for (seq, expected) in [(40, "a"), (1, ""), (2, "")] {
-        assert_eq!(apply(tables, "NDATA/n", seq, &[aliased(0, 5)]), expected);
-    }
+    assert_eq!(apply(tables, "NDATA/n", 2, &[aliased(0, 5)]), "a");
+    assert_eq!(apply(tables, "NDATA/n", 4, &[aliased(0, 5)]), "");
+    assert_eq!(apply(tables, "DDATA/n/d", 5, &[aliased(1, 5)]), "");
+    apply(tables, "DBIRTH/n/d", 6, &[declared("c", 1, 0)]);
+    assert_eq!(apply(tables, "DDATA/n/d", 7, &[aliased(1, 5)]), "c");
+    assert_eq!(apply(tables, "NDATA/n", 8, &[aliased(0, 5)]), "");
 }
 
 /// Sends data with these numbers and times, and returns the names of the last message.
@@ -178,42 +187,89 @@ fn names_after(tables: &mut Tables, sent: &[(u64, u64)]) -> String {
     names
 }
 
+/// Returns the tables of [`born`] after the data 2 to `last`, at the times from 1002 on.
+fn counted_to(last: u64) -> Tables {
+    let mut tables = born();
+    for count in 2..=last {
+        assert_eq!(
+            names_after(&mut tables, &[(count % 256, 1000 + count)]),
+            "a"
+        );
+    }
+    tables
+}
+
 #[test]
-fn new_data_whose_number_falls_has_no_names() {
-    let cases: [(&[(u64, u64)], &str); 6] = [
-        (&[(10, 1010), (2, 1020)], ""),
-        (&[(200, 1010), (90, 1020), (91, 1021)], ""),
-        // A repeat hides no later fall, and is none itself.
-        (&[(9, 1009), (10, 1010), (9, 1009), (2, 1020)], ""),
-        (
-            &[(127, 1001), (254, 1002), (3, 1003), (254, 1002), (5, 1005)],
-            "a",
-        ),
-        // A swap, and a short loss around 0.
-        (&[(10, 1010), (9, 1011), (11, 1012)], "a"),
-        (&[(127, 1001), (253, 1010), (2, 1020)], "a"),
-    ];
-    for (sent, expected) in cases {
-        assert_eq!(names_after(&mut born(), sent), expected, "{sent:?}");
+fn only_the_next_number_keeps_the_names_also_after_a_reload() {
+    for last in [3, 253, 255] {
+        for seq in 0..256 {
+            let expected = if seq == (last + 1) % 256 { "a" } else { "" };
+            for mut tables in [counted_to(last), reload(counted_to(last))] {
+                let names = names_after(&mut tables, &[(seq, 2000)]);
+                assert_eq!(names, expected, "{last} to {seq}");
+            }
+        }
     }
 }
 
 #[test]
-fn devices_that_count_for_themselves_keep_their_names_after_a_reload() {
-    let tables = &mut reload(born());
-    for count in 0..5 {
-        let time = 2000 + 2 * count;
-        assert_eq!(names_after(tables, &[(100 + count, time)]), "a");
-        let of_device = [message([(1, Varint(time + 1))]), aliased(1, 5)];
-        assert_eq!(apply(tables, "DDATA/n/d", 40 + count, &of_device), "b");
+fn a_gap_with_a_clock_that_stands_still_or_steps_back_never_regains_the_names() {
+    for (first_ms, step_ms) in [(1003, 0), (1003, 1), (500, 1), (900, 1)] {
+        let mut tables = counted_to(3);
+        for count in 0..600 {
+            let time = first_ms + count * step_ms;
+            let data = [message([(1, Varint(time))]), aliased(0, 6)];
+            let names = apply(&mut tables, "NDATA/n", (9 + count) % 256, &data);
+            assert_eq!(names, "", "{first_ms} {step_ms} {count}");
+            if count == 250 {
+                tables = reload(tables);
+            }
+        }
     }
+}
+
+#[test]
+fn resent_messages_are_no_gap_and_hide_none() {
+    for first in [2, 89, 344, 345, 590, 599] {
+        for (seq, expected) in [(88, "a"), (89, "")] {
+            for mut tables in [counted_to(599), reload(counted_to(599))] {
+                for count in first..600 {
+                    names_after(&mut tables, &[(count % 256, 1000 + count)]);
+                }
+                let names = names_after(&mut tables, &[(seq, 2000)]);
+                assert_eq!(names, expected, "from {first}, then {seq}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_resent_birth_does_not_undo_a_later_gap() {
+    let tables = &mut Tables::default();
+    let at = |time, metric| [message([(1, Varint(time))]), metric];
+    for _ in 0..2 {
+        apply(tables, "DBIRTH/n/d", 1, &at(1001, declared("b", 0, 0)));
+        for (seq, expected) in [(2, "b"), (9, ""), (10, "")] {
+            let names = apply(tables, "DDATA/n/d", seq, &data_at(1000 + seq));
+            assert_eq!(names, expected, "{seq}");
+        }
+    }
+    assert_eq!(apply(tables, "DDATA/n/d", 11, &data_at(1011)), "");
+}
+
+#[test]
+fn commands_and_numbers_beyond_255_are_no_gap() {
+    let tables = &mut counted_to(255);
+    apply(tables, "NCMD/n", 77, &[]);
+    assert_eq!(names_after(tables, &[(256, 2000), (257, 2001)]), "a");
+    assert_eq!(names_after(tables, &[(259, 2002)]), "");
 }
 
 #[test]
 fn repeated_data_has_names_unless_a_birth_lies_between() {
     let tables = &mut born();
     let at = |time, metric| [message([(1, Varint(time))]), metric];
-    for seq in [3, 4, 1, 2, 3, 4, 5] {
+    for seq in [2, 3, 4, 2, 3, 4, 5] {
         assert_eq!(
             apply(tables, "NDATA/n", seq, &at(1100 + seq, aliased(0, 5))),
             "a"
@@ -231,7 +287,7 @@ fn repeated_data_has_names_unless_a_birth_lies_between() {
         shown,
         Ok(json!({"timestamp": 1105, "metrics": {"alias 0": 5}}))
     );
-    assert_eq!(apply(tables, "NDATA/n", 2, &at(2001, aliased(0, 5))), "z");
+    assert_eq!(apply(tables, "NDATA/n", 1, &at(2001, aliased(0, 5))), "z");
 }
 
 /// Returns the parts of a payload with the value 5 for the alias 0.
@@ -247,7 +303,7 @@ fn be_born_at(tables: &mut Tables, time: u64, name: &str) {
 /// Returns the tables of an edge node that has sent the data 1 to 9 at the times 1001 to 1009, and is
 /// born again at 2000 with the metric `z`.
 fn reborn() -> Tables {
-    let mut tables = born();
+    let mut tables = born_alone();
     for seq in 1..10 {
         apply(&mut tables, "NDATA/n", seq, &data_at(1000 + seq));
     }
@@ -256,13 +312,13 @@ fn reborn() -> Tables {
 }
 
 #[test]
-fn names_survive_a_step_of_the_clock_and_a_later_loss_but_no_lost_birth() {
+fn names_survive_a_step_of_the_clock_but_no_lost_birth() {
     let tables = &mut reborn();
     for (seq, time, expected) in [
         (1, 2001, "z"),
         (2, 500, "z"),
-        (5, 501, "z"),
-        (6, 502, "z"),
+        (3, 501, "z"),
+        (4, 502, "z"),
         (1, 503, ""),
         (2, 504, ""),
     ] {
@@ -276,8 +332,9 @@ fn names_survive_a_step_of_the_clock_and_a_later_loss_but_no_lost_birth() {
 
 #[test]
 fn a_repeat_gets_no_names_wherever_it_begins_and_however_long_it_is() {
-    for first in [1, 2, 4] {
-        let tables = &mut born();
+    // A repeat that begins with the due number takes the place of the live data, which then has a gap.
+    for (first, afterwards) in [(1, ""), (2, ""), (4, "z")] {
+        let tables = &mut born_alone();
         let send = |tables: &mut Tables, count| {
             apply(tables, "NDATA/n", count % 256, &data_at(1000 + count))
         };
@@ -291,7 +348,7 @@ fn a_repeat_gets_no_names_wherever_it_begins_and_however_long_it_is() {
         for count in first.min(2)..600 {
             assert_eq!(send(tables, count), "", "{first} {count}");
         }
-        assert_eq!(apply(tables, "NDATA/n", first, &data_at(2010)), "z");
+        assert_eq!(apply(tables, "NDATA/n", first, &data_at(2010)), afterwards);
     }
 }
 
@@ -318,7 +375,7 @@ fn a_repeat_gets_no_names_across_two_births_a_reload_or_a_first_birth() {
     be_born_at(late, 2000, "z");
     for tables in [twice, reloaded, late] {
         assert_eq!(apply(tables, "NDATA/n", 1, &data_at(1001)), "");
-        assert_eq!(apply(tables, "NDATA/n", 1, &data_at(1500)), "z");
+        assert_eq!(apply(tables, "NDATA/n", 2, &data_at(1500)), "z");
     }
 }
 
@@ -329,7 +386,7 @@ fn a_birth_that_keeps_the_aliases_names_all_older_data() {
         apply(tables, "NDATA/n", seq, &data_at(2000 + seq * 10));
     }
     be_born_at(tables, 3000, "z");
-    for (seq, time) in [(5, 2050), (1, 3001), (3, 2015), (4, 2016)] {
+    for (seq, time) in [(1, 2050), (2, 3001), (3, 2015), (4, 2016)] {
         assert_eq!(apply(tables, "NDATA/n", seq, &data_at(time)), "z", "{time}");
     }
 }
@@ -337,7 +394,7 @@ fn a_birth_that_keeps_the_aliases_names_all_older_data() {
 #[test]
 fn a_birth_that_is_lost_as_the_clock_is_reset_ends_the_names() {
     let tables = &mut reborn();
-    for (seq, time, expected) in [(9, 2009, "z"), (1, 5, ""), (2, 6, "")] {
+    for (seq, time, expected) in [(1, 2009, "z"), (1, 5, ""), (2, 6, "")] {
         assert_eq!(apply(tables, "NDATA/n", seq, &data_at(time)), expected);
     }
 }
@@ -353,10 +410,10 @@ fn a_repeat_before_a_birth_hides_no_repeat_after_it() {
 }
 
 #[test]
-fn names_survive_a_loss_at_a_step_of_the_clock() {
+fn names_survive_a_long_run_after_a_step_of_the_clock() {
     let tables = &mut reborn();
     apply(tables, "NDATA/n", 1, &data_at(2001));
-    for count in 3..400 {
+    for count in 2..400 {
         let names = apply(tables, "NDATA/n", count % 256, &data_at(count));
         assert_eq!(names, "z", "{count}");
     }
@@ -365,7 +422,7 @@ fn names_survive_a_loss_at_a_step_of_the_clock() {
 /// Returns the tables of an edge node that has sent the data 1 to 599 at the times 1001 to 1599, and is
 /// born again at 900 with the metric `z`.
 fn reborn_after_a_step() -> Tables {
-    let mut tables = born();
+    let mut tables = born_alone();
     for count in 1..600 {
         apply(&mut tables, "NDATA/n", count % 256, &data_at(1000 + count));
     }
@@ -375,7 +432,8 @@ fn reborn_after_a_step() -> Tables {
 
 fn reload(mut tables: Tables) -> Tables {
     let mut reloaded = Tables::default();
-    for (key, stored) in tables.take_changes() {
+    let births = Vec::from_iter(tables.take_changes());
+    for (key, stored) in births.into_iter().chain(tables.take_numberings()) {
         reloaded.load(&key, stored.as_deref());
     }
     reloaded
@@ -392,7 +450,6 @@ fn a_repeat_gets_no_names_from_a_birth_that_follows_a_step_of_the_clock() {
                 let names = apply(tables, "NDATA/n", count % 256, &data_at(1000 + count));
                 assert_eq!(names, "", "{first} {count}");
             }
-            assert_eq!(apply(tables, "NDATA/n", 1, &data_at(1100)), "z");
         }
     }
 }
@@ -431,8 +488,8 @@ fn the_clock_of_an_old_birth_may_have_drifted() {
 #[test]
 fn a_reload_hides_no_repeat_after_a_step_of_the_clock() {
     let tables = &mut reload(reborn_after_a_step());
-    for (seq, time, expected) in [(86, 1598, ""), (87, 1599, ""), (1, 901, "z")] {
-        assert_eq!(apply(tables, "NDATA/n", seq, &data_at(time)), expected);
+    for (seq, time) in [(1, 1513), (2, 1514)] {
+        assert_eq!(apply(tables, "NDATA/n", seq, &data_at(time)), "");
     }
     // Only the time between the receipts of the births shows how far the former clock has run.
     let tables = &mut reload(born());
@@ -444,26 +501,28 @@ fn a_reload_hides_no_repeat_after_a_step_of_the_clock() {
         timestamp_ms: 600,
     };
     assert!(tables.apply(&topic, &birth, receipt, |_| true).is_ok());
-    assert_eq!(apply(tables, "NDATA/n", 87, &data_at(1599)), "");
+    let tables = &mut reload(std::mem::take(tables));
+    assert_eq!(apply(tables, "NDATA/n", 1, &data_at(1513)), "");
 }
 
 #[test]
 fn a_device_with_unchanged_aliases_does_not_end_a_repeat() {
     let tables = &mut reborn_after_a_step();
-    apply(tables, "DBIRTH/n/d", 1, &[declared("b", 1, 0)]);
+    apply(tables, "NDATA/n", 1, &data_at(1513));
+    apply(tables, "DBIRTH/n/d", 2, &[declared("b", 1, 0)]);
     let of_device = [message([(1, Varint(1050))]), aliased(1, 5)];
-    assert_eq!(apply(tables, "DDATA/n/d", 50, &of_device), "b");
-    assert_eq!(apply(tables, "NDATA/n", 51, &data_at(1051)), "");
+    assert_eq!(apply(tables, "DDATA/n/d", 3, &of_device), "b");
+    assert_eq!(apply(tables, "NDATA/n", 4, &data_at(1051)), "");
 }
 
 #[test]
-fn with_a_constant_clock_only_a_copy_out_of_turn_gets_no_names() {
+fn with_a_constant_clock_only_data_out_of_turn_gets_no_names() {
     let tables = &mut born();
     for seq in 2..6 {
         apply(tables, "NDATA/n", seq, &data_at(1000));
     }
     be_born_at(tables, 1000, "z");
-    for (seq, expected) in [(4, ""), (5, ""), (1, "z"), (2, "z"), (9, "z"), (10, "z")] {
+    for (seq, expected) in [(4, ""), (5, ""), (1, "z"), (2, "z"), (9, ""), (10, "")] {
         assert_eq!(
             apply(tables, "NDATA/n", seq, &data_at(1000)),
             expected,
@@ -471,7 +530,7 @@ fn with_a_constant_clock_only_a_copy_out_of_turn_gets_no_names() {
         );
     }
     let tables = &mut reload(std::mem::take(tables));
-    assert_eq!(apply(tables, "NDATA/n", 11, &data_at(1000)), "z");
+    assert_eq!(apply(tables, "NDATA/n", 3, &data_at(1000)), "z");
 }
 
 #[test]
@@ -511,7 +570,7 @@ fn a_reader_knows_a_repeat_with_the_next_number_after_a_step_of_the_clock() {
         let topic = Topic::parse(name).expect("a Sparkplug topic");
         numbers.note(&topic, &message([(1, Varint(time)), (3, Varint(seq))]))
     });
-    assert_eq!(signs[3..], [None, Some(Discontinuity::Repeat)]);
+    assert_eq!(signs[3..], [false, true]);
 }
 
 #[test]

@@ -51,11 +51,20 @@ class EdgeNode:
         self.process.communicate()
 
 
+def varint(value: int) -> bytes:
+    encoded = b""
+    while value > 127:
+        encoded, value = encoded + bytes([value & 127 | 128]), value >> 7
+    return encoded + bytes([value])
+
+
 def field(number: int, content: bytes) -> bytes:
-    length, rest = b"", len(content)
-    while rest > 127:
-        length, rest = length + bytes([rest & 127 | 128]), rest >> 7
-    return bytes([number << 3 | 2]) + length + bytes([rest]) + content
+    return bytes([number << 3 | 2]) + varint(len(content)) + content
+
+
+def head(seq: int, time_ms: int) -> bytes:
+    """A payload's sequence number and timestamp."""
+    return b"\x18" + varint(seq) + b"\x08" + varint(time_ms)
 
 
 def birth(name: str) -> bytes:

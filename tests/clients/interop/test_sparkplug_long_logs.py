@@ -57,18 +57,20 @@ def test_many_large_births_hide_no_former_aliases(broker, producer):
     for _ in range(24):
         edge.send("NBIRTH", 0, 30, birth("New") + field(6, bytes(800_000)))
     edge.separate(5000)
-    edge.send("NBIRTH", 0, 30, birth("New"))
+    # The repeat has the due number, so only the former aliases give it away.
+    edge.send("NBIRTH", 8, 30, birth("New"))
     edge.repeat()
-    edge.send("NDATA", 3, 70, data(2))
+    edge.send("NDATA", 10, 70, data(2))
     assert edge.new_names() == {1: "alias 1", 2: "New"}
 
 
 def test_a_repeat_far_from_the_end_of_a_read_is_checked(broker, producer):
     edge = Edge(broker, producer, "sparse")
-    edge.send("NDATA", 1, 40, data(2))
+    for seq in range(1, 9):
+        edge.send("NDATA", seq, 40 + seq, data(2))
     edge.repeat()
     edge.separate(70_000)
-    edge.send("NDATA", 2, 70, data(3))
+    edge.send("NDATA", 10, 70, data(3))
     assert edge.new_names() == {1: "alias 1", 2: "New", 3: "New"}
 
 

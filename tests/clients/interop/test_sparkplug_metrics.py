@@ -28,6 +28,7 @@ from harness.sparkplug import (
     data,
     expect_names,
     field,
+    head,
     names_in_tools,
     readings,
     stored,
@@ -142,18 +143,15 @@ def test_last_values_outlast_a_partial_template_but_not_a_rebirth_without_them(b
 
 
 def test_the_tools_use_no_birth_that_has_ended(make_broker):
-    def head(seq, time_ms):
-        return bytes([0x18, seq, 0x08, time_ms])
-
     def bd_seq(number):
         return field(2, field(1, b"bdSeq") + bytes([0x58, number]))
 
-    historical = head(7, 11) + field(2, b"\x10\x01\x28\x01\x50\x07")
+    historical = head(1, 11) + field(2, b"\x10\x01\x28\x01\x50\x07")
     steps = {
         "produced": [("NDATA", data(1))],
         "dead": [("NDEATH", bd_seq(0)), ("NDATA", data(2)), ("NDEATH", bd_seq(1)), ("NDATA", data(3))],
-        "restarted": [("NDATA", head(seq, 10 + value) + data(value)) for seq, value in ((9, 4), (1, 5), (2, 6))],
-        "fallen": [("NDATA", head(seq, 10 + value) + data(value)) for seq, value in ((10, 8), (2, 9), (3, 10))],
+        "restarted": [("NDATA", head(seq, 10 + value) + data(value)) for seq, value in ((1, 4), (1, 5), (2, 6))],
+        "skipped": [("NDATA", head(seq, 10 + value) + data(value)) for seq, value in ((1, 8), (3, 9), (4, 10))],
         "resent": [("NDATA", historical), ("NBIRTH", head(0, 20) + birth("New")), ("NDATA", historical)],
     }
     target = make_broker("sparkplug-ended")
@@ -205,12 +203,12 @@ def test_the_tools_tell_a_step_of_the_clock_from_a_repeat(broker, distance):
     separate()
     send("repeated", "NDATA", 1, 11, data(1))
     send("twice", "NDATA", 1, 11, data(1))
-    send("reset", "NDATA", 2, 60, data(4))
     send("reset", "NDATA", 1, 40, data(5), later_ms=10)
     send("stepped", "NDATA", 1, 20, data(2))
     separate()
-    send("reset", "NDATA", 3, 70, data(6), later_ms=40)
-    send("stepped", "NDATA", 3, 22, data(3))
+    send("reset", "NDATA", 2, 70, data(6), later_ms=40)
+    send("reset", "NDATA", 2, 60, data(4))
+    send("stepped", "NDATA", 2, 22, data(3))
     assert producer.flush(LIMIT_S) == 0
     expect_names(broker, {2: "Flow", 3: "Flow"}, group=group, node="stepped")
     for direction in ("forward", "backward"):

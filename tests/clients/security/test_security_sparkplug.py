@@ -16,7 +16,7 @@ from harness.mqtt_link import device, wait_link
 from harness.ruled import LIMIT_S, NOT_AUTHORIZED, Site
 from harness.secured import ADMIN, basic
 from harness.secured_cluster import SecuredCluster
-from harness.sparkplug import CERTIFICATES, DECODER, METRICS, birth, data, readings
+from harness.sparkplug import CERTIFICATES, DECODER, METRICS, birth, data, head, names_in_tools, readings
 from harness.wait import until
 
 TOPIC_AUTHORIZATION_FAILED = 29
@@ -326,3 +326,21 @@ def test_a_certificate_is_withheld_like_its_publishers_retained_messages(make_se
         secured.start()
         assert {group: certificates(site, group) for group in users} == expected
     secured.stop()
+
+
+def test_a_denied_device_neither_adds_a_gap_nor_hides_one(site, node):
+    user = site.user("reader", "read", "spBv1.0/zone/#")
+    site.deny(user, "read", "spBv1.0/zone/+/e/secret")
+    node.allow(f"User:{user}", "describe", "--cluster")
+    edge = site.connect()
+    for seq, kind, device_id, metrics in (
+        (1, "DBIRTH", "pump", birth("Flow")),
+        (2, "DBIRTH", "secret", birth("Pulse")),
+        (3, "DDATA", "pump", data(1)),
+        (9, "DDATA", "secret", data(2)),
+        (10, "DDATA", "pump", data(3)),
+    ):
+        edge.store(f"spBv1.0/zone/{kind}/e/{device_id}", (head(seq, seq) + metrics).decode())
+
+    api = Api(node, basic(user, site.passwords[user]))
+    assert names_in_tools(api, "spBv1.0/zone/DDATA/#") == {1: "Flow", 3: "alias 1"}

@@ -121,7 +121,7 @@ impl Lens {
         let may_read = move |birth: &str| self.may_read(birth, topic);
         Box::pin(SparkplugBirths::find(
             &self.parts.starts,
-            &self.parts.alias_histories,
+            &self.parts.birth_searches,
             id,
             chunk,
             deadline,

@@ -70,7 +70,7 @@ use crate::{
     presence::Reporter,
     publish::Publisher,
     rules::Rules,
-    sparkplug::AliasHistoryCache,
+    sparkplug::BirthSearchCache,
     starts::StartFinder,
 };
 
@@ -102,7 +102,7 @@ pub(crate) struct AdminParts {
     pub(crate) sessions: Arc<SessionAdmin>,
     pub(crate) share_lag: Arc<shared::ShareLagSampler>,
     pub(crate) starts: Arc<StartFinder>,
-    pub(crate) alias_histories: AliasHistoryCache,
+    pub(crate) birth_searches: BirthSearchCache,
     pub(crate) security: Option<Security>,
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) waiting: Arc<WaitingTotals>,

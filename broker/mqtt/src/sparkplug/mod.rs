@@ -3,7 +3,7 @@
 //!
 //! **I-MQTT-16: a value gets a name only from its sender's last birth before it.** Only one
 //! partition has an order, so a birth counts for the later messages of its own partition, and only
-//! while no birth can have gone elsewhere or have been deleted unread.
+//! while no birth can have been lost, have gone elsewhere or have been deleted unread.
 //!
 //! ```text
 //!   decoder.rs  the one task of a cluster that writes the topic of decoded metrics
@@ -34,7 +34,7 @@ use mainstem_record::PartitionId;
 use mainstem_sparkplug::{Receipt, Topic};
 
 pub use self::births::SparkplugBirths;
-pub(crate) use self::{births::AliasHistoryCache, decoder::start_decoder};
+pub(crate) use self::{births::BirthSearchCache, decoder::start_decoder};
 use crate::publish::Publisher;
 
 /// A record that has a Sparkplug topic.

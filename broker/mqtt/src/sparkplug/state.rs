@@ -3,6 +3,7 @@
 //! ```text
 //! partition          -> format 1, the next offset, the end of the last missing records
 //! partition, sender  -> the sender's last birth, as `Tables` encodes it
+//! partition, node    -> the last sequence number of an edge node, from feature level 8
 //! ```
 //!
 //! A checkpoint follows the output that it covers, and ends with the cursor. A large checkpoint
@@ -19,6 +20,7 @@ use mainstem_broker_core::{
         InternalTopic, KeyValue, NotReplayed, Position, ReplayRecord, StateLog, code_of,
     },
 };
+use mainstem_metadata::FeatureLevel;
 use mainstem_record::{LeaderEpoch, PartitionId, PartitionIndex};
 use mainstem_sparkplug::Tables;
 
@@ -110,9 +112,15 @@ impl Checkpoints {
         id: PartitionId,
         source: &mut SourceState,
     ) -> Result<(), ErrorCode> {
+        let mut numberings = Vec::from_iter(source.tables.take_numberings());
+        if self.topic.core.image().feature_level < FeatureLevel::V8 {
+            numberings.clear();
+        }
+
         let mut batch = Vec::new();
         let mut bytes = 0;
-        for (sender, stored) in source.tables.take_changes() {
+        // A number must not be stored before the end of the births that its gap has caused.
+        for (sender, stored) in source.tables.take_changes().chain(numberings) {
             if bytes >= BATCH_BYTES {
                 self.append(std::mem::take(&mut batch)).await?;
                 bytes = 0;

@@ -176,7 +176,7 @@ type SenderKey = (PartitionId, String);
 
 /// A node's summaries of the births that its operators' searches have read.
 #[derive(Default)]
-pub(crate) struct AliasHistoryCache(Mutex<CachedHistories>);
+pub(super) struct AliasHistoryCache(Mutex<CachedHistories>);
 
 #[derive(Default)]
 struct CachedHistories {
@@ -282,15 +282,6 @@ impl<'a> FormerBirths<'a> {
     /// Whether the sender may have had other aliases at the time of `record` than at the record's birth.
     /// Returns `None` if the search has not reached that birth.
     pub(super) fn is_foreign(&self, record: &NamedRecord<'_>) -> Option<bool> {
-        self.is_foreign_at(record, record.sent_ms)
-    }
-
-    /// Like [`Self::is_foreign`], for another timestamp than that of `record`.
-    pub(super) fn is_foreign_at(
-        &self,
-        record: &NamedRecord<'_>,
-        sent_ms: Option<u64>,
-    ) -> Option<bool> {
         let history = &self.0.get(&record.topic.birth())?.history;
         let count = history
             .changes
@@ -299,7 +290,7 @@ impl<'a> FormerBirths<'a> {
             .last()
             .and_then(|(_, times)| times.as_ref());
         let is_foreign = times
-            .zip(sent_ms)
+            .zip(record.sent_ms)
             .is_some_and(|(times, ms)| times.contains(&ms));
         (history.end > record.born).then_some(is_foreign)
     }

@@ -61,7 +61,7 @@ impl LastBirths {
     }
 
     /// Ends the births at the topic `birth` that lie before `offset`.
-    pub(super) fn end_at(&mut self, birth: String, offset: i64) {
+    fn end_at(&mut self, birth: String, offset: i64) {
         self.ends.entry(birth).or_default().insert(offset);
     }
 

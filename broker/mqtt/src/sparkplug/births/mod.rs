@@ -1,18 +1,20 @@
 //! Finds the births for the Sparkplug records in one read of an operator.
 //!
-//! A record has the names of its sender's last birth, unless a link has repeated the record from the time
-//! of other aliases. So data needs one of two proofs: the sequence numbers since its birth show that it is
-//! live, or the sender had no other aliases at its time. If a limit prevents both, the data gets no
-//! names, and the result is partial.
+//! A record has the names of its sender's last birth, unless a gap in the sequence numbers may hide a later
+//! birth, or a link has repeated the record from the time of other aliases. Against a repeat, data needs one
+//! of two proofs: the numbers since its birth show that it is live, or the sender had no other aliases at
+//! its time. If a limit leaves either question open, the data gets no names, and the result is partial.
 //!
 //! ```text
 //!   last.rs     the last birth before each record, and the deaths
+//!   gaps.rs     the gaps since those births, and the node's cache for them
 //!   numbers.rs  the proof by sequence numbers, and steps of the clock
 //!   former.rs   the proof by former births, and the node's cache for it
-//!   reads.rs    the bounded reads of all three
+//!   reads.rs    the bounded reads of all four
 //! ```
 
 mod former;
+mod gaps;
 mod last;
 mod numbers;
 mod reads;
@@ -25,9 +27,9 @@ use mainstem_log::Chunk;
 use mainstem_record::{Offset, PartitionId};
 use mainstem_sparkplug::{Birth, Kind, Topic, timestamp_of};
 
-pub(crate) use self::former::AliasHistoryCache;
 use self::{
-    former::FormerBirths,
+    former::{AliasHistoryCache, FormerBirths},
+    gaps::{GapCache, GapSearch},
     last::LastBirths,
     numbers::NumberCheck,
     reads::{SEARCH_BYTES_MAX, SparkplugReader},
@@ -43,6 +45,13 @@ const SEQUENCE_OFFSETS_MAX: i64 = 65_536;
 pub struct SparkplugBirths {
     by_offset: BTreeMap<Offset, Arc<Birth>>,
     is_partial: bool,
+}
+
+/// What a node remembers of its operators' searches for births.
+#[derive(Default)]
+pub(crate) struct BirthSearchCache {
+    aliases: AliasHistoryCache,
+    gaps: GapCache,
 }
 
 /// A record of the read, with the birth that names its aliases unless the record is a repeat.
@@ -94,7 +103,7 @@ impl SparkplugBirths {
     /// Finds the births for the records of `chunk`, among the births whose topics pass `may_read`.
     pub(crate) async fn find(
         parts: &StartFinder,
-        cache: &AliasHistoryCache,
+        cache: &BirthSearchCache,
         id: PartitionId,
         chunk: &Chunk,
         deadline: Duration,
@@ -217,16 +226,16 @@ impl BirthSearch<'_> {
         Some(())
     }
 
-    /// Gives each of `records` its birth in `births`, unless the record may be a repeat with other aliases.
+    /// Gives each of `records` its birth in `births`, unless the record may have other aliases.
     async fn admit(
         self,
         records: &[NamedRecord<'_>],
-        cache: &AliasHistoryCache,
+        cache: &BirthSearchCache,
         births: &mut SparkplugBirths,
     ) {
         let Self {
             mut reader,
-            mut last,
+            last,
             mut numbers,
             deadline,
         } = self;
@@ -236,14 +245,13 @@ impl BirthSearch<'_> {
             .map_or(0, |last| last.offset - SEQUENCE_OFFSETS_MAX);
         let near = Vec::from_iter(records.iter().filter(|record| record.offset > far_end));
         let halfway = || deadline - deadline.saturating_sub(env.now()) / 2;
-        let checking = numbers.check(&mut reader, &mut last, near);
-        // The budget states how far restarts are looked for. A time-out or an error must not hide one.
-        let may_hide_restart = !succeeds(env, halfway(), checking).await && !reader.is_spent();
-        let seeking = numbers.seek_clock_steps(&mut reader, &mut last, records);
+        let checking = numbers.check(&mut reader, &last, near);
+        succeeds(env, halfway(), checking).await;
+        let seeking = numbers.seek_clock_steps(&mut reader, &last, records);
         births.is_partial |= !succeeds(env, deadline, seeking).await;
 
         let mut open = Vec::from_iter(records.iter().filter(|record| !numbers.is_live(record)));
-        let mut former = FormerBirths::load(cache, &open);
+        let mut former = FormerBirths::load(&cache.aliases, &open);
         // Half of the time is kept for the numbers, if they can still prove anything.
         let until = if open.iter().any(|record| numbers.may_prove_live(record)) {
             halfway()
@@ -251,23 +259,29 @@ impl BirthSearch<'_> {
             deadline
         };
         succeeds(env, until, former.complete(&mut reader)).await;
-        former.store(cache, reader.id);
+        former.store(&cache.aliases, reader.id);
         open.retain(|record| {
             numbers.may_prove_live(record) && former.is_foreign(record) != Some(false)
         });
-        succeeds(env, deadline, numbers.prove(&mut reader, &mut last, &open)).await;
+        succeeds(env, deadline, numbers.prove(&mut reader, &last, &open)).await;
 
+        let mut candidates = Vec::new();
         for record in records {
             tokio::task::consume_budget().await;
-            if numbers.repeats.contains(&record.offset) || !last.is_in_force(&reader, record) {
-                continue;
+            if !numbers.repeats.contains(&record.offset) && last.is_in_force(&reader, record) {
+                candidates.push(record);
             }
-            let is_repeat = |sent_ms| former.is_foreign_at(record, Some(sent_ms)) == Some(true);
-            if !numbers.falls_before(record).all(is_repeat) {
-                continue;
-            }
-            if may_hide_restart && record.offset > far_end && numbers.is_unchecked(record) {
-                births.is_partial = true;
+        }
+
+        let mut gaps = GapSearch::load(&cache.gaps, reader.id, &last, &candidates);
+        succeeds(env, deadline, gaps.complete(&mut reader)).await;
+        gaps.store(&cache.gaps, reader.id);
+
+        for record in candidates {
+            tokio::task::consume_budget().await;
+            let may_hide_birth = gaps.may_hide_birth(record);
+            if may_hide_birth != Some(false) {
+                births.is_partial |= may_hide_birth.is_none();
                 continue;
             }
             if !numbers.is_live(record) {

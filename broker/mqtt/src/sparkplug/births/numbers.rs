@@ -1,4 +1,4 @@
-//! Follows the sequence numbers of edge nodes, to find restarts, repeats and steps of their clocks.
+//! Follows the sequence numbers of edge nodes, to find repeats and steps of their clocks.
 //!
 //! The numbers count the messages of an edge node and of all its devices, so following them can cost
 //! far more than the read that needs them. Data stays *unchecked* until its number has been compared with
@@ -10,15 +10,13 @@ use std::{
     ops::Range,
 };
 
-use mainstem_broker_mapping::sparkplug::MESSAGES;
-use mainstem_log::LabelFilters;
 use mainstem_record::Offset;
-use mainstem_sparkplug::{Continuity, Discontinuity, Kind, Topic, expanded_bytes, timestamp_of};
+use mainstem_sparkplug::{Continuity, Kind, Topic, expanded_bytes, timestamp_of};
 
 use super::{
     NamedRecord,
     last::LastBirths,
-    reads::{FIRST_STEP, NAMED_SENDERS_MAX, SEARCH_BYTES_MAX, STEP_GROWTH, SparkplugReader},
+    reads::{FIRST_STEP, SEARCH_BYTES_MAX, STEP_GROWTH, SparkplugReader, node_filter},
 };
 use crate::sparkplug::SparkplugRecord;
 
@@ -43,13 +41,6 @@ pub(super) struct NumberCheck {
     pub(super) repeats: BTreeSet<i64>,
     /// The offsets at which an edge node's clock has stepped back, by the topic of the node's births.
     clock_steps: BTreeMap<String, BTreeSet<i64>>,
-    /// The timestamp of each [`Discontinuity::Fall`], by the topic of the edge node's births and the offset.
-    falls: BTreeMap<String, BTreeMap<i64, u64>>,
-}
-
-/// Returns the filter of all messages from the edge node of `topic`.
-fn node_filter(topic: &Topic<'_>) -> String {
-    format!("spBv1.0/{}/+/{}/#", topic.group, topic.node)
 }
 
 fn nodes_of(records: &[&NamedRecord<'_>]) -> NodeNumbers {
@@ -66,7 +57,7 @@ impl NumberCheck {
         self.unproven.insert(offset);
     }
 
-    pub(super) fn is_unchecked(&self, record: &NamedRecord<'_>) -> bool {
+    fn is_unchecked(&self, record: &NamedRecord<'_>) -> bool {
         self.unchecked.contains(&record.offset)
     }
 
@@ -89,7 +80,7 @@ impl NumberCheck {
     pub(super) async fn check(
         &mut self,
         reader: &mut SparkplugReader<'_>,
-        births: &mut LastBirths,
+        births: &LastBirths,
         mut open: Vec<&NamedRecord<'_>>,
     ) -> Option<()> {
         let start = reader.log_start()?;
@@ -124,7 +115,7 @@ impl NumberCheck {
     pub(super) async fn prove(
         &mut self,
         reader: &mut SparkplugReader<'_>,
-        births: &mut LastBirths,
+        births: &LastBirths,
         open: &[&NamedRecord<'_>],
     ) -> Option<()> {
         let start = reader.log_start()?;
@@ -163,7 +154,7 @@ impl NumberCheck {
     async fn lead_in(
         &mut self,
         reader: &mut SparkplugReader<'_>,
-        births: &mut LastBirths,
+        births: &LastBirths,
         records: &[&NamedRecord<'_>],
         end: Offset,
     ) -> Option<NodeNumbers> {
@@ -188,7 +179,7 @@ impl NumberCheck {
     pub(super) async fn seek_clock_steps(
         &mut self,
         reader: &mut SparkplugReader<'_>,
-        births: &mut LastBirths,
+        births: &LastBirths,
         records: &[NamedRecord<'_>],
     ) -> Option<()> {
         let start = reader.log_start()?;
@@ -229,21 +220,10 @@ impl NumberCheck {
         })
     }
 
-    /// Returns the timestamp of each suspect message after which the numbers have fallen, between
-    /// `record` and the record's birth.
-    pub(super) fn falls_before(&self, record: &NamedRecord<'_>) -> impl Iterator<Item = u64> {
-        let offsets = record.born + 1..=record.offset;
-        self.falls
-            .get(&record.topic.node_birth())
-            .map(|falls| falls.range(offsets))
-            .unwrap_or_default()
-            .map(|(_, suspect_ms)| *suspect_ms)
-    }
-
     async fn follow_all(
         &mut self,
         reader: &mut SparkplugReader<'_>,
-        births: &mut LastBirths,
+        births: &LastBirths,
         nodes: &mut NodeNumbers,
         mut offsets: Range<Offset>,
     ) -> Option<()> {
@@ -257,20 +237,11 @@ impl NumberCheck {
     async fn follow(
         &mut self,
         reader: &mut SparkplugReader<'_>,
-        births: &mut LastBirths,
+        births: &LastBirths,
         nodes: &mut NodeNumbers,
         offsets: &mut Range<Offset>,
     ) -> Option<()> {
-        let filters = if nodes.len() <= NAMED_SENDERS_MAX {
-            LabelFilters::new(nodes.keys().map(String::as_str))
-        } else {
-            LabelFilters::new([MESSAGES])
-        };
-        let is_wanted = |name: &str| {
-            Topic::parse(name).is_some_and(|topic| nodes.contains_key(&node_filter(&topic)))
-        };
-
-        for record in reader.read_next(offsets, &filters, is_wanted).await? {
+        for record in reader.read_next_of_nodes(offsets, nodes).await? {
             let topic = Topic::parse(&record.topic)?;
             let offset = record.receipt.offset;
             let found = births.last_before(&topic.birth(), offset);
@@ -286,23 +257,14 @@ impl NumberCheck {
                     birth.is_in_pace(born, record.receipt, ms, age_ms / 2)
                 });
                 let topic = Topic::parse(&record.topic)?;
-                let sign = numbers.note_paced(&topic, &record.payload, is_in_pace);
-                Some((numbers, sign, expanded_bytes(&record.payload)))
+                let is_repeat = numbers.note_paced(&topic, &record.payload, is_in_pace);
+                Some((numbers, is_repeat, expanded_bytes(&record.payload)))
             };
-            let (numbers, sign, bytes) = record.decode(&reader.parts.core, note).await??;
+            let (numbers, is_repeat, bytes) = record.decode(&reader.parts.core, note).await??;
 
-            match sign {
-                Some(Discontinuity::Restart) => births.end_at(topic.node_birth(), offset),
-                Some(Discontinuity::Repeat) => {
-                    self.repeats.insert(offset);
-                }
-                Some(Discontinuity::Fall { suspect_ms }) => {
-                    let falls = self.falls.entry(topic.node_birth()).or_default();
-                    falls.insert(offset, suspect_ms);
-                }
-                None => {}
+            if is_repeat {
+                self.repeats.insert(offset);
             }
-
             if topic.kind == Kind::Data && numbers.is_suspect() {
                 self.suspects.insert(offset);
             }

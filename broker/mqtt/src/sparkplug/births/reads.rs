@@ -1,11 +1,16 @@
 //! Reads Sparkplug records from one partition through the index of MQTT topics, within a budget.
 
-use std::ops::{ControlFlow, Range};
+use std::{
+    collections::BTreeMap,
+    ops::{ControlFlow, Range},
+};
 
 use mainstem_broker_core::Isolation;
+use mainstem_broker_mapping::sparkplug::MESSAGES;
 use mainstem_broker_mqtt_base::scan::inspect;
 use mainstem_log::{LabelFilters, Read};
 use mainstem_record::{Offset, PartitionId};
+use mainstem_sparkplug::Topic;
 
 use crate::{limits::FOLLOW_READ_BYTES, sparkplug::SparkplugRecord, starts::StartFinder};
 
@@ -16,6 +21,11 @@ pub(super) const FIRST_STEP: i64 = 4096;
 pub(super) const STEP_GROWTH: i64 = 8;
 /// The most senders that are looked up by name. For more, the records of all senders are read.
 pub(super) const NAMED_SENDERS_MAX: usize = 256;
+
+/// Returns the filter of all messages from the edge node of `topic`.
+pub(super) fn node_filter(topic: &Topic<'_>) -> String {
+    format!("spBv1.0/{}/+/{}/#", topic.group, topic.node)
+}
 
 /// Each method returns `None` if a read fails or the budget is spent.
 pub(super) struct SparkplugReader<'a> {
@@ -103,6 +113,23 @@ impl SparkplugReader<'_> {
         };
         tokio::task::yield_now().await;
         Some(records)
+    }
+
+    /// Like [`Self::read_next`], for all messages of some edge nodes. Each key of `nodes` is a [`node_filter`].
+    pub(super) async fn read_next_of_nodes<T>(
+        &mut self,
+        offsets: &mut Range<Offset>,
+        nodes: &BTreeMap<String, T>,
+    ) -> Option<Vec<SparkplugRecord>> {
+        let filters = if nodes.len() <= NAMED_SENDERS_MAX {
+            LabelFilters::new(nodes.keys().map(String::as_str))
+        } else {
+            LabelFilters::new([MESSAGES])
+        };
+        let is_wanted = |name: &str| {
+            Topic::parse(name).is_some_and(|topic| nodes.contains_key(&node_filter(&topic)))
+        };
+        self.read_next(offsets, &filters, is_wanted).await
     }
 
     /// Whether neither a gap nor the disk share has taken a record among `offsets`.
