@@ -7,7 +7,8 @@
 //! per local topic what is unsent,
 //! and from feature level 4 the retained messages that the remote has, the deletions that
 //! each address has missed, and the Kafka producer,
-//! and during a rewind, from feature level 8, per partition the end of the records to send again
+//! and from feature level 8 per partition the end of the records that a rewind sends again, and the
+//! history of the clocks
 //! ```
 
 use std::{
@@ -20,6 +21,8 @@ use bytes::Bytes;
 use mainstem_broker_core::codec::{Reader, Writer};
 use mainstem_record::{BrokerId, Incarnation, Member, Offset, PartitionId, TopicId, murmur2};
 use uuid::Uuid;
+
+use crate::times::StoredTimes;
 
 const FORMAT: u8 = 1;
 /// The most topics that are stored with a name. The limit keeps a checkpoint small.
@@ -136,6 +139,8 @@ pub(crate) struct Checkpoint {
     /// The offsets below which a rewound link has sent the records before. A partition is listed
     /// until its position is there again. Stored only together with `copies`.
     pub(crate) resent_ends: BTreeMap<PartitionId, Offset>,
+    /// `None` below feature level 8, and for a Kafka link. Stored only together with `copies`.
+    pub(crate) times: Option<StoredTimes>,
 }
 
 impl Sent {
@@ -248,11 +253,7 @@ impl SharedProducer {
             .u32(self.clusters)
             .i64(self.id)
             .u16(self.unused_epoch);
-        writer.varint(self.owners.len() as u64);
-        for owner in &self.owners {
-            writer.u32(owner.broker.0.cast_unsigned());
-            writer.varint(owner.incarnation.0);
-        }
+        write_members(writer, &self.owners);
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
@@ -260,29 +261,47 @@ impl SharedProducer {
             clusters: reader.u32()?,
             id: reader.i64()?,
             unused_epoch: reader.u16()?,
-            owners: reader.list(|reader| {
-                let broker = BrokerId(reader.u32()?.cast_signed());
-                Some(Member::new(broker, Incarnation(reader.varint()?)))
-            })?,
+            owners: read_members(reader)?,
         })
     }
 }
 
 // === impl Checkpoint ===
 
-fn write_offsets(writer: &mut Writer, offsets: &BTreeMap<PartitionId, Offset>) {
+pub(crate) fn write_members(writer: &mut Writer, members: &[Member]) {
+    writer.varint(members.len() as u64);
+    for member in members {
+        writer.u32(member.broker.0.cast_unsigned());
+        writer.varint(member.incarnation.0);
+    }
+}
+
+pub(crate) fn read_members(reader: &mut Reader<'_>) -> Option<Vec<Member>> {
+    reader.list(|reader| {
+        let broker = BrokerId(reader.u32()?.cast_signed());
+        Some(Member::new(broker, Incarnation(reader.varint()?)))
+    })
+}
+
+pub(crate) fn write_offsets(writer: &mut Writer, offsets: &BTreeMap<PartitionId, Offset>) {
     writer.varint(offsets.len() as u64);
     for (id, offset) in offsets {
         writer.partition(*id).offset(*offset);
     }
 }
 
-fn read_offsets(reader: &mut Reader<'_>) -> Option<BTreeMap<PartitionId, Offset>> {
+pub(crate) fn read_offsets(reader: &mut Reader<'_>) -> Option<BTreeMap<PartitionId, Offset>> {
     let offsets = reader.list(|reader| Some((reader.partition()?, reader.offset()?)))?;
     Some(offsets.into_iter().collect())
 }
 
 impl Checkpoint {
+    /// The offset from which the link has never sent a partition's records.
+    pub(crate) fn first_unsent(&self, id: PartitionId) -> Offset {
+        let highest = self.sent.offsets.get(&id).max(self.resent_ends.get(&id));
+        highest.copied().unwrap_or(Offset::ZERO)
+    }
+
     /// Moves a partition's position from the end of `range` back to its start.
     pub(crate) fn rewind(&mut self, id: PartitionId, range: &Range<Offset>) {
         self.sent.offsets.insert(id, range.start);
@@ -332,8 +351,11 @@ impl Checkpoint {
             writer.optional(self.producer.as_ref(), |writer, producer| {
                 producer.write(writer)
             });
-            if !self.resent_ends.is_empty() {
+            if !self.resent_ends.is_empty() || self.times.is_some() {
                 write_offsets(&mut writer, &self.resent_ends);
+            }
+            if let Some(times) = &self.times {
+                times.write(&mut writer);
             }
         }
         writer.finish()
@@ -393,7 +415,13 @@ impl Checkpoint {
             resent_ends = read_offsets(&mut reader)?;
         }
 
+        let mut times = None;
+        if !reader.rest().is_empty() {
+            times = Some(StoredTimes::read(&mut reader)?);
+        }
+
         Some(Self {
+            times,
             link_id,
             copies,
             producer,

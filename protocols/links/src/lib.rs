@@ -12,6 +12,7 @@
 //!   client.rs      the same clients, for `mainstem demo` and `mainstem bench`
 //!   memory.rs      each link's part of the node's memory  violation.rs  positions that must not be stored
 //!   rewind.rs      sending records again                    scan.rs    reads that move no position
+//!   times/         the true age of a record, despite power cuts
 //!
 //!   log ─► feeds.rs, decode.rs ─► outbox.rs ─► mqtt/ or kafka/ ─► remote
 //!                                  ▲ ▲ ▲ acknowledgements ◄────────────┘
@@ -58,6 +59,7 @@ mod selection;
 mod set_aside;
 mod spec;
 mod supervisor;
+mod times;
 mod violation;
 
 pub use mainstem_metadata::links::LinkSpec;

@@ -1,9 +1,17 @@
 //! The metrics of links. Only the node that runs a link exports that link's samples.
 
-use std::{collections::BTreeMap, fmt::Display, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    fmt::Display,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use mainstem_broker_core::gauges::count;
 use mainstem_env::metric;
+use mainstem_mqtt::link::UNCERTAINTY_PROPERTY;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Registry};
 
@@ -60,6 +68,8 @@ pub(crate) struct Counters {
     deletion: Arc<Mutex<Option<String>>>,
     /// The last report of retained deletions that a remote does not get, for the link's last error.
     missed_deletions: Arc<Mutex<Option<String>>>,
+    /// The highest uncertainty of a time that the link has sent, for the link's last error.
+    uncertainty_s: Arc<AtomicU64>,
 }
 
 impl Skip {
@@ -148,6 +158,7 @@ impl Metrics {
             deleted_topics: self.deleted_topics.with_label_values(&[link]),
             lost_sessions: self.lost_sessions.with_label_values(&[link]),
             deletion: Arc::default(),
+            uncertainty_s: Arc::default(),
             missed_deletions: Arc::default(),
         }
     }
@@ -242,10 +253,26 @@ impl Counters {
         *self.missed_deletions.lock() = Some(text);
     }
 
-    /// The last [`Counters::lost_with`] and the last [`Counters::missed_deletions`], in words.
+    /// Reports that the link sends a record whose time may be wrong by `uncertainty_ms`.
+    pub(crate) fn uncertain_time(&self, uncertainty_ms: i64, record: &dyn Display) {
+        let seconds = uncertainty_ms.unsigned_abs().div_ceil(1000);
+        if self.uncertainty_s.fetch_max(seconds, Ordering::Relaxed) < seconds {
+            tracing::warn!(link = %self.link, %record, uncertainty_seconds = seconds, "link sends records whose time is uncertain");
+        }
+    }
+
+    /// The last [`Counters::lost_with`], the last [`Counters::missed_deletions`] and the highest
+    /// [`Counters::uncertain_time`], in words.
     pub(crate) fn losses(&self) -> impl Iterator<Item = String> {
+        let uncertainty = match self.uncertainty_s.load(Ordering::Relaxed) {
+            0 => None,
+            seconds => Some(format!(
+                "some records were sent with a time that may be wrong by up to {seconds} s; they have \
+                 the header {UNCERTAINTY_PROPERTY}"
+            )),
+        };
         let texts = [&self.deletion, &self.missed_deletions].map(|text| text.lock().clone());
-        texts.into_iter().flatten()
+        texts.into_iter().flatten().chain(uncertainty)
     }
 
     /// Returns the number of skipped records for each reason that has occurred.

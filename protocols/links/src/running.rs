@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, fmt::Display, ops::Range, sync::Arc, time::Dura
 
 use mainstem_broker::{Broker, Caller, FeatureLevel};
 use mainstem_broker_core::routing::wire::Guard;
+use mainstem_env::Timeline;
 use mainstem_metadata::links::Link;
 use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
@@ -28,6 +29,7 @@ use crate::{
     selection::Selection,
     set_aside::SetAside,
     spec::{self, Kind},
+    times::Times,
     violation::Violation,
 };
 pub(crate) use crate::{checkpoint::RemotePosition, spec::Start};
@@ -53,6 +55,7 @@ pub(crate) struct Running {
     pub(crate) link: Arc<Link>,
     pub(crate) selection: Arc<Selection>,
     pub(crate) feeds: Feeds,
+    pub(crate) times: Times,
     pub(crate) counters: Counters,
     pub(crate) conflicts: tokio::sync::Mutex<mqtt::Conflicts>,
     received: Mutex<Received>,
@@ -98,6 +101,12 @@ impl Running {
 
         let outbox = Outbox::new(selection.clone(), &link.spec, counters.clone(), sent);
         let outbox = Arc::new(outbox);
+        let feeds = Feeds::new(
+            selection.clone(),
+            link.clone(),
+            counters.clone(),
+            &checkpoint,
+        );
 
         Self {
             name: name.to_owned(),
@@ -116,12 +125,8 @@ impl Running {
             broker: broker.clone(),
             caller: selection.caller.clone(),
             marker: selection.marker.clone(),
-            feeds: Feeds::new(
-                selection.clone(),
-                link.clone(),
-                counters.clone(),
-                &checkpoint,
-            ),
+            times: Times::new(&selection, &feeds, &checkpoint),
+            feeds,
             outbox,
             link,
             selection,
@@ -464,7 +469,7 @@ impl Running {
         let mut resent_ends = stored.resent_ends.clone();
         resent_ends.retain(|id, end| sent.offsets.get(id).is_some_and(|next| *next < *end));
 
-        Ok(Checkpoint {
+        let mut checkpoint = Checkpoint {
             copies: is_level_4.then_some(copies),
             producer: self.producer.lock().clone(),
             backlogs,
@@ -472,10 +477,22 @@ impl Running {
             sent,
             received: self.received.lock().clone(),
             resent_ends,
-        })
+            times: None,
+        };
+        if image.feature_level >= FeatureLevel::V8
+            && matches!(Kind::of(&self.link.spec), Kind::Mqtt)
+        {
+            self.observe_time();
+            checkpoint.times = Some(self.times.to_store(&image, &checkpoint));
+        }
+        Ok(checkpoint)
     }
 
     async fn store(&self, stored: &mut Checkpoint, checkpoint: Checkpoint) -> Result<(), Failure> {
+        if let (Some(stored), Some(newer)) = (&mut stored.times, &checkpoint.times) {
+            stored.catch_up_with(newer);
+        }
+
         if checkpoint != *stored {
             // A node that has regained the partition must not overwrite another node's later
             // checkpoint.
@@ -491,6 +508,11 @@ impl Running {
 
 /// The methods that the transports call.
 impl Running {
+    /// Brings the history of the clock up to the present, and returns that present.
+    pub(crate) fn observe_time(&self) -> Timeline {
+        self.times.observe(&self.selection, &self.feeds)
+    }
+
     /// Records that the remote at `address` has accepted the login.
     pub(crate) fn connected(&self, address: &str) {
         let mut condition = self.condition.lock();

@@ -3,8 +3,6 @@
 import struct
 import time
 from contextlib import closing
-from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
@@ -18,6 +16,7 @@ from harness.kafka_clients import Aiokafka, Java, KafkaJs, KafkaPython
 from harness.mqtt_link import device, retained, wait_drained, wait_link
 from harness.packet_client import CONNACK, PUBACK, PUBREC, PacketConnection, connect_packet, field
 from harness.wait import let_pass, until
+from harness.wrong_clock import WrongClock
 from upgrades.test_upgrade import consume, released, run_release, upgrade  # noqa: F401
 
 RESTARTABLE = True
@@ -89,24 +88,13 @@ def add_link(node, name, remote, *options):
 
 @pytest.fixture
 def clock(tmp_path):
-    """The file with the error of `site`'s clock."""
-    (tmp_path / "clock").write_text("-30d\n")
-    return tmp_path / "clock"
+    """The clock of `site`."""
+    return WrongClock(tmp_path, -30 * DAY_MS / 1000)
 
 
 @pytest.fixture
 def site(request, make_broker, clock):
-    library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
-    if library is None:
-        pytest.skip("libfaketime is not installed")
-    variables = {
-        "LD_PRELOAD": str(library),
-        "FAKETIME_TIMESTAMP_FILE": str(clock),
-        "FAKETIME_CACHE_DURATION": "1",
-        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
-        "NO_FAKE_STAT": "1",
-    }
-    with patch.dict("os.environ", variables):
+    with clock.applied():
         node = make_broker(request.node.name)
     yield node
     node.stop()
@@ -121,8 +109,7 @@ def test_a_step_of_the_sites_clock_changes_neither_the_time_nor_the_lag(broker, 
         before_ms = now_ms()
         assert sensor.publish("stepped/1") == 0
 
-        clock.with_name("right").write_text("+0\n")
-        clock.with_name("right").rename(clock)
+        clock.set(0)
         site.wait_metric(1, "mainstem_clock_steps_total")
         assert wait_link(site, "stepped", "a lag", lambda link: link["lag_records"])["lag_seconds"] < 600
         line.heal()

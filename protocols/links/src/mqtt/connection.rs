@@ -4,14 +4,14 @@
 use std::{future::poll_fn, io, pin::Pin, task::Poll, time::Duration};
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use mainstem_broker::{Message, mqtt_api::SITE_REPORT_INTERVAL};
+use mainstem_broker::Message;
 use mainstem_env::BoxFuture;
 use mainstem_mqtt::{
     codec::{
         Ack, AckKind, PacketId, PublishOut, QoS, ReasonCode,
         client::{self, ServerPacket},
     },
-    link::StampReader,
+    link::Origin,
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _, ReadHalf, WriteHalf},
@@ -20,6 +20,7 @@ use tokio::{
 
 use super::{
     ReconnectState,
+    clocks::ClockExchange,
     flights::FIRST_SETUP_ID,
     frames::{Frames, Incoming},
     inbound::{Arrival, Content, QUEUE_MAX, Receipt},
@@ -62,7 +63,7 @@ pub(super) struct Connection<'a> {
     writer: WriteHalf<Box<dyn Io>>,
     frames: Frames,
     /// `None` unless the remote stamps its messages.
-    stamps: Option<StampReader>,
+    clocks: Option<ClockExchange<'a>>,
     /// `None` unless the remote takes reports.
     reporter: Option<Reporter>,
     outbound: Outbound<'a>,
@@ -153,6 +154,7 @@ impl<'a> Connection<'a> {
     pub(super) fn new(
         link: &'a Running,
         session: Session,
+        clocks: Option<ClockExchange<'a>>,
         memory: &'a mut ReconnectState,
         contests: &'a Contests,
         arrived: mpsc::Sender<Arrival>,
@@ -170,7 +172,7 @@ impl<'a> Connection<'a> {
             reader,
             writer,
             frames: session.frames,
-            stamps: session.stamps,
+            clocks,
             reporter: terms.is_mainstem.then(Reporter::default),
             outbound: Outbound::new(link, terms, &mut memory.limits, contests, &mut answers),
             out: BytesMut::new(),
@@ -240,9 +242,9 @@ impl<'a> Connection<'a> {
                 }
                 records = link.outbox.take(room), if room > 0 => self.outbound.take(records?),
                 read = self.reader.read_buf(&mut self.frames.buffer), if may_read => match read {
-                    Ok(0) => return Err(self.closed(None, lost("the remote closed it"))),
+                    Ok(0) => return Err(self.read_ended(lost("the remote closed it"))),
                     Ok(_) => self.note_read(),
-                    Err(error) => return Err(self.closed(None, lost(error))),
+                    Err(error) => return Err(self.read_ended(lost(error))),
                 },
                 // The alarm comes after the read, so that an acknowledgement that has arrived does
                 // not count as overdue.
@@ -301,7 +303,12 @@ impl<'a> Connection<'a> {
     fn charge_inbound(&mut self) {
         let (count, bytes) = self.storing;
         let arrived = bytes + count * ARRIVAL_BYTES;
-        self.inbound_memory.set(arrived + self.frames.buffer.len());
+        let held = self
+            .clocks
+            .as_ref()
+            .map_or(0, |clocks| clocks.transit.bytes());
+        self.inbound_memory
+            .set(arrived + held + self.frames.buffer.len());
     }
 
     /// Whether reading pauses until the link has stored some of its own messages.
@@ -368,12 +375,8 @@ impl<'a> Connection<'a> {
 
         // A report is made only when it can be written, so that a slow line does not send old ones.
         // It does not wait for the subscriptions, whose denial may end each connection.
-        let has_reported = self.reporter.as_mut().is_some_and(|reporter| {
-            reporter.check(self.link, &self.terms.peer, now, &mut self.answers)
-        });
-        // The stamps need a recent round trip, also under a long keep alive.
-        if has_reported && self.terms.keep_alive / 2 > SITE_REPORT_INTERVAL {
-            self.ping();
+        if let Some(reporter) = &mut self.reporter {
+            reporter.check(self.link, &self.terms.peer, now, &mut self.answers);
         }
 
         if !self.answers.is_empty() {
@@ -413,7 +416,11 @@ impl<'a> Connection<'a> {
             self.reporter.as_ref().map(Reporter::due_at)
         };
 
+        let hold_left = self.clocks.as_ref().and_then(ClockExchange::hold_left);
+        let hold_end = hold_left.map(|left| self.link.remote.env.now() + left);
+
         let times = [
+            hold_end,
             publish_at,
             report_at,
             self.outbound.due_at(),
@@ -435,6 +442,9 @@ impl<'a> Connection<'a> {
         }
         if self.outbound.flights.ping_at().is_some_and(|at| at <= now) {
             self.ping();
+        }
+        if let Some(clocks) = &mut self.clocks {
+            clocks.end_overdue_hold();
         }
         self.subscriptions.wake(now, &mut self.answers)?;
         self.outbound.wake(now, &mut self.answers)
@@ -463,7 +473,7 @@ impl<'a> Connection<'a> {
 
     fn ping(&mut self) {
         client::encode_ping_req(&mut self.answers);
-        self.outbound.flights.ping(self.link.remote.env.now());
+        self.outbound.flights.ping();
     }
 
     /// Sends a ping, or fails if the remote has been silent for too long. Called twice per keep
@@ -519,11 +529,11 @@ impl<'a> Connection<'a> {
     fn decode(&mut self) -> Result<(), Failure> {
         let mut has_progress = false;
         while self.may_read()
-            && let Some(incoming) = self.frames.next().map_err(malformed)?
+            && let Some((incoming, origin)) = self.next_packet()?
         {
             has_progress |= incoming != Incoming::Packet(ServerPacket::PingResp);
             match incoming {
-                Incoming::Packet(packet) => self.handle(packet)?,
+                Incoming::Packet(packet) => self.handle(packet, origin)?,
                 Incoming::Unfit {
                     flaw,
                     topic,
@@ -536,6 +546,36 @@ impl<'a> Connection<'a> {
             self.note_progress(self.link.remote.env.now());
         }
         Ok(())
+    }
+
+    /// Returns the next packet to handle, with its origin if it is a stamped message.
+    fn next_packet(&mut self) -> Result<Option<(Incoming, Option<Origin>)>, Failure> {
+        let Some(clocks) = &mut self.clocks else {
+            let incoming = self.frames.next().map_err(malformed)?;
+            return Ok(incoming.map(|incoming| (incoming, None)));
+        };
+
+        loop {
+            if let Some(ready) = clocks.transit.pop() {
+                return Ok(Some(ready));
+            }
+            match self.frames.next().map_err(malformed)? {
+                Some(incoming) => clocks.receive(incoming, &self.terms.peer, &mut self.answers),
+                None => return Ok(None),
+            }
+        }
+    }
+
+    /// Handles the packets that are still held when the remote has closed the connection, and
+    /// returns the failure to show. One of them may be a DISCONNECT with the reason.
+    fn read_ended(&mut self, failure: Failure) -> Failure {
+        if let Some(clocks) = &mut self.clocks {
+            clocks.transit.end_hold();
+        }
+        match self.decode() {
+            Ok(()) => self.closed(None, failure),
+            Err(earlier) => earlier,
+        }
     }
 
     fn arrive(&mut self, mut arrival: Arrival) -> Result<(), Failure> {
@@ -556,7 +596,7 @@ impl<'a> Connection<'a> {
         self.arrived.try_send(arrival).map_err(lost)
     }
 
-    fn handle(&mut self, packet: ServerPacket) -> Result<(), Failure> {
+    fn handle(&mut self, packet: ServerPacket, origin: Option<Origin>) -> Result<(), Failure> {
         let outbound = &mut self.outbound;
         let answers = &mut self.answers;
         match packet {
@@ -575,13 +615,7 @@ impl<'a> Connection<'a> {
                     .as_ref()
                     .map(|name| name.as_str().to_owned())
                     .ok_or_else(|| malformed("it uses a topic alias"))?;
-                let env = &self.link.remote.env;
-                let round_trip = outbound.flights.round_trip(env.now());
-                let stamp = self.stamps.as_mut().and_then(|stamps| {
-                    stamps.note_round_trip(round_trip);
-                    stamps.read(&publish.properties, env.uptime(), env.wall_ms())
-                });
-                self.arrive(Arrival::of(publish, topic, stamp))?;
+                self.arrive(Arrival::of(publish, topic, origin))?;
             }
             ServerPacket::SubAck(suback) => self.subscriptions.subscribed(&suback)?,
             ServerPacket::UnsubAck(_) => self.subscriptions.unsubscribed()?,

@@ -13,7 +13,8 @@ use mainstem_broker_mapping::{
 use mainstem_env::Timeline;
 use mainstem_mqtt::{
     codec::{PacketId, PropertyId, PropertyWriter, PublishOut},
-    link, properties_down,
+    link::{self, Stamp, UNCERTAINTY_MS_MIN},
+    properties_down,
 };
 
 use super::{
@@ -24,6 +25,7 @@ use super::{
 use crate::{
     loops::{MARK_PROPERTY, Passed, Way},
     metrics::Skip,
+    outbox::Source,
     running::Running,
     spec,
 };
@@ -58,8 +60,8 @@ pub(super) struct Encoder<'a> {
     adds_time: bool,
     marks_resent: bool,
     pub(super) aliases: Aliases,
-    /// The connection's present round trip, for the stamps.
-    pub(super) round_trip: Duration,
+    /// The uptime at which the link has last observed the time, and up to which the ages count.
+    pub(super) uptime: Duration,
 }
 
 impl<'a> Encoder<'a> {
@@ -74,7 +76,7 @@ impl<'a> Encoder<'a> {
             adds_time: !drops(ORIGIN_TIME),
             marks_resent: spec::marks_resent(&link.remote.spec),
             aliases: Aliases::new(terms.aliases_max),
-            round_trip: Duration::ZERO,
+            uptime: Duration::ZERO,
         }
     }
 
@@ -83,6 +85,7 @@ impl<'a> Encoder<'a> {
     pub(super) fn encode(
         &mut self,
         message: &Message,
+        source: &Source,
         packet_id: Option<PacketId>,
         is_dup: bool,
         time: &Timeline,
@@ -117,7 +120,7 @@ impl<'a> Encoder<'a> {
                 None
             },
             subscription_ids: &[],
-            properties: &self.properties(message, time)?,
+            properties: &self.properties(message, source)?,
             payload: &message.payload,
         };
 
@@ -136,7 +139,7 @@ impl<'a> Encoder<'a> {
         encoded.map(|()| None).map_err(|_| Unsendable::TooLarge)
     }
 
-    fn properties(&self, message: &Message, time: &Timeline) -> Result<Bytes, Unsendable> {
+    fn properties(&self, message: &Message, source: &Source) -> Result<Bytes, Unsendable> {
         if !self.terms.peer.version.is_v5() {
             return Ok(Bytes::new());
         }
@@ -195,11 +198,18 @@ impl<'a> Encoder<'a> {
 
         let mut properties = block.finish();
         if self.terms.is_mainstem {
-            let uptime = self.link.remote.env.uptime();
-            let stamp = link::stamp_of(message, uptime, self.round_trip, time);
-            properties = link::stamped(&properties, &stamp);
+            properties = link::stamped(&properties, self.stamp(message, source));
         }
         Ok(properties.raw().clone())
+    }
+
+    fn stamp(&self, message: &Message, source: &Source) -> Stamp {
+        let link = self.link;
+        let age = link.times.age_of(source, message.timestamp_ms);
+        if age.uncertainty_ms >= UNCERTAINTY_MS_MIN {
+            link.counters.uncertain_time(age.uncertainty_ms, source);
+        }
+        Stamp::new(message, age, self.uptime)
     }
 
     fn translated_response_topic(&self, message: &Message) -> Option<String> {

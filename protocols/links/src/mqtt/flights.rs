@@ -61,10 +61,8 @@ pub(super) struct Flights {
     is_exact: bool,
     next_id: u16,
     abandoned: BTreeSet<u16>,
-    /// The stream position and the time of each unanswered ping.
-    pings: VecDeque<(u64, Duration)>,
-    /// The time that the answer to the last answered ping took.
-    ping_trip: Duration,
+    /// The stream position of each unanswered ping.
+    pings: VecDeque<u64>,
     acknowledged_at: Duration,
     /// The time since which the connection has read without a pause.
     listens_since: Duration,
@@ -81,7 +79,6 @@ impl Flights {
             next_id: *if is_exact { EXACT_IDS } else { PLAIN_IDS }.start(),
             abandoned: BTreeSet::new(),
             pings: VecDeque::new(),
-            ping_trip: Duration::ZERO,
             acknowledged_at: Duration::ZERO,
             listens_since: Duration::ZERO,
             patience: 1,
@@ -166,23 +163,15 @@ impl Flights {
         was_abandoned
     }
 
-    pub(super) fn ping(&mut self, now: Duration) {
-        self.pings.push_back((self.next_place, now));
+    pub(super) fn ping(&mut self) {
+        self.pings.push_back(self.next_place);
     }
 
     pub(super) fn pong(&mut self, now: Duration) {
-        let (place, sent_at) = self.pings.pop_front().unwrap_or((0, now));
-        self.ping_trip = now.saturating_sub(sent_at);
+        let place = self.pings.pop_front().unwrap_or(0);
         for (_, waiting) in self.waiting.range_mut(..place) {
             waiting.read_at.get_or_insert(now);
         }
-    }
-
-    /// Returns the time that the last ping took, or that an unanswered one has taken so far if that
-    /// is longer. A ping waits in the same buffers as the messages of both directions.
-    pub(super) fn round_trip(&self, now: Duration) -> Duration {
-        let oldest_at = self.pings.front().map_or(now, |(_, sent_at)| *sent_at);
-        self.ping_trip.max(now.saturating_sub(oldest_at))
     }
 
     /// Records that the connection did not read until `now`, and so could not receive an

@@ -11,7 +11,7 @@ use mainstem_broker_core::routing::wire::Guard;
 use mainstem_broker_mapping::topic;
 use mainstem_mqtt::{
     codec::{self, AckKind, PacketId},
-    link::{self, Stamp},
+    link::{self, Origin},
     qos_up,
 };
 use tokio::sync::mpsc;
@@ -102,7 +102,7 @@ impl Arrival {
         }
     }
 
-    pub(super) fn of(publish: codec::Publish, topic: String, stamp: Option<Stamp>) -> Self {
+    pub(super) fn of(publish: codec::Publish, topic: String, origin: Option<Origin>) -> Self {
         let bytes = topic.len() + publish.properties.raw().len() + publish.payload.len();
         let message = Publish {
             topic,
@@ -110,7 +110,7 @@ impl Arrival {
             qos: qos_up(publish.qos),
             retain: publish.retain,
             packet_id: 0,
-            properties: link::unstamped(&publish.properties, stamp),
+            properties: link::unstamped(&publish.properties, origin),
         };
         Self::new(
             publish.qos,

@@ -11,7 +11,7 @@ use mainstem_mqtt::{
         ReasonCode, RetainHandling, TopicName, Utf8Str, Version, Will,
         client::{self, ServerPacket},
     },
-    link::{self, StampReader},
+    link::{self, ClockReading},
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -71,8 +71,10 @@ pub(super) struct Session {
     pub(super) stream: Box<dyn Io>,
     pub(super) frames: Frames,
     pub(super) terms: Terms,
-    /// `None` unless the remote stamps its messages.
-    pub(super) stamps: Option<StampReader>,
+    /// The remote's clocks in its CONNACK. `None` unless the remote stamps its messages.
+    pub(super) clock: Option<ClockReading>,
+    /// The time that the login took.
+    pub(super) took: Duration,
     /// The index of the session's host in the URL.
     pub(super) place: usize,
 }
@@ -200,6 +202,7 @@ impl<'a> Login<'a> {
         let spec = &self.remote.spec;
         let address = &self.remote.hosts[place];
         let is_v3_inbound = !version(spec).is_v5() && !spec.inbound.is_empty();
+        let began_at = self.remote.env.now();
         let mut declaration = Declaration::of(spec);
         let mut greeted = self.greet(address, declaration).await?;
 
@@ -226,7 +229,8 @@ impl<'a> Login<'a> {
             stream,
             frames,
             terms: terms(spec, &connack, has_echoes)?,
-            stamps: StampReader::after_handshake(&connack.properties, self.remote.env.uptime()),
+            clock: link::clock_of_handshake(&connack.properties),
+            took: self.remote.env.now().saturating_sub(began_at),
             place,
         })
     }
@@ -270,7 +274,7 @@ impl<'a> Login<'a> {
             );
         }
         if declaration == Declaration::Link {
-            link::add_handshake(&mut properties, self.remote.env.uptime());
+            link::add_handshake(&mut properties, ClockReading::now(&self.remote.env));
         }
 
         let text = |text: &str| Utf8Str::copy_from(text).map_err(Failure::blocked);

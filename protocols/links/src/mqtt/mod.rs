@@ -11,11 +11,13 @@
 //!   client.rs         an ordinary client, which is no link  lanes.rs  the rate that applies to a message
 //!   unfit.rs          inbound messages that this cluster rejects
 //!   report.rs         the link's own state, for a Mainstem remote
+//!   clocks.rs         the clocks of a Mainstem remote, and the times of its messages
 //!   response_topic.rs  the topic of a reply, on the other side
 //! ```
 
 mod aliases;
 pub(crate) mod client;
+mod clocks;
 mod conflicts;
 mod connection;
 mod encode;
@@ -39,14 +41,15 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 pub use self::frames::fuzz;
-pub(crate) use self::{
-    conflicts::Conflicts, login::probe, overwritten::SiteValues, unfit::store_again,
-};
 use self::{
+    clocks::ClockExchange,
     connection::Connection,
     login::{Login, Session},
     outbound::SendLimits,
     two_way::{Contests, Echoes},
+};
+pub(crate) use self::{
+    conflicts::Conflicts, login::probe, overwritten::SiteValues, unfit::store_again,
 };
 use crate::{failure::Failure, running::Running};
 
@@ -100,12 +103,16 @@ async fn serve(
     let address = &link.remote.hosts[session.place];
     link.note_session(address, session.terms.session_present);
     link.note_session_expiry(session.terms.session_expiry_s);
+    let clocks = session
+        .clock
+        .map(|clock| ClockExchange::new(link, address, clock, session.took));
     Box::pin(link.outbox.freshness.note_login(link.feeds.ends())).await;
 
     let (arrived, arrivals) = mpsc::channel(inbound::QUEUE_MAX);
     let (stored, receipts) = mpsc::channel(inbound::QUEUE_MAX);
     let contests = Contests::default();
-    let mut connection = Connection::new(link, session, memory, &contests, arrived, receipts);
+    let mut connection =
+        Connection::new(link, session, clocks, memory, &contests, arrived, receipts);
     let mut storing = Box::pin(inbound::store(link, &contests, arrivals, stored));
     let ended = tokio::select! {
         biased;

@@ -197,8 +197,8 @@ impl<'a> Outbound<'a> {
     /// Appends the PUBLISH of the messages that are due to `out`, and calls `on_sent` with each.
     pub(super) fn publish(&mut self, out: &mut BytesMut, mut on_sent: impl FnMut(&Message)) {
         let now = self.now();
-        let time = self.link.remote.env.timeline();
-        self.encoder.round_trip = self.flights.round_trip(now);
+        let time = self.link.observe_time();
+        self.encoder.uptime = self.link.remote.env.uptime();
 
         while out.len() < WRITE_BYTES
             && self.free_places() > 0
@@ -224,22 +224,26 @@ impl<'a> Outbound<'a> {
             // DUP ends the hold that a Mainstem remote puts on a topic at a rejection.
             let is_dup = self.terms.is_mainstem && self.has_rejection && attempt.is_leading;
             let before = out.len();
-            let alias = match self.encoder.encode(message, packet_id, is_dup, &time, out) {
-                Ok(alias) => alias,
-                Err(Unsendable::TooLarge) => {
-                    let limit = self.terms.peer.packet_bytes_max;
-                    self.reject_unsent(&record, &format!("takes at most {limit} bytes"));
-                    continue;
-                }
-                Err(Unsendable::Invalid) => {
-                    self.reject_unsent(&record, "would get an invalid topic name");
-                    continue;
-                }
-                Err(Unsendable::Skipped(why)) => {
-                    self.skip(&record, why);
-                    continue;
-                }
-            };
+            let alias =
+                match self
+                    .encoder
+                    .encode(message, &record.source, packet_id, is_dup, &time, out)
+                {
+                    Ok(alias) => alias,
+                    Err(Unsendable::TooLarge) => {
+                        let limit = self.terms.peer.packet_bytes_max;
+                        self.reject_unsent(&record, &format!("takes at most {limit} bytes"));
+                        continue;
+                    }
+                    Err(Unsendable::Invalid) => {
+                        self.reject_unsent(&record, "would get an invalid topic name");
+                        continue;
+                    }
+                    Err(Unsendable::Skipped(why)) => {
+                        self.skip(&record, why);
+                        continue;
+                    }
+                };
 
             on_sent(message);
             let sample = self.window.lanes.throttle(attempt.lane).send(now);

@@ -38,17 +38,10 @@ impl Reporter {
             .map_or(Duration::ZERO, |at| at + CHECK_INTERVAL)
     }
 
-    /// Appends a report to `out`, if the state has changed or the last report is old. Returns whether
-    /// it has done so.
-    pub(super) fn check(
-        &mut self,
-        link: &Running,
-        peer: &Peer,
-        now: Duration,
-        out: &mut BytesMut,
-    ) -> bool {
+    /// Appends a report to `out`, if the state has changed or the last report is old.
+    pub(super) fn check(&mut self, link: &Running, peer: &Peer, now: Duration, out: &mut BytesMut) {
         if now < self.due_at() {
-            return false;
+            return;
         }
         self.checked_at = Some(now);
 
@@ -58,7 +51,7 @@ impl Reporter {
             && state == sent_state
             && now < sent_at + SITE_REPORT_INTERVAL
         {
-            return false;
+            return;
         }
         self.sent = Some((now, state));
 
@@ -68,7 +61,7 @@ impl Reporter {
             .min(packet_bytes_max.saturating_sub(PACKET_OVERHEAD_BYTES));
         let Some(payload) = encode_within(report, bytes_max) else {
             tracing::debug!(link = %link.name, bytes_max, "link report is too large for the remote");
-            return false;
+            return;
         };
 
         let publish = PublishOut {
@@ -84,7 +77,7 @@ impl Reporter {
             payload: &payload,
         };
         // Only a packet that is too large fails, and this one has been made to fit.
-        publish.encode(peer, out).is_ok()
+        let _ = publish.encode(peer, out);
     }
 }
 

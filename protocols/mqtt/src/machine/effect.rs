@@ -7,7 +7,7 @@ use crate::{
         Ack, AckKind, DecodeError, EncodeError, PacketId, Peer, Properties, QoS, Subscribe,
         TopicName, Unsubscribe, disconnect::encode_ping_resp,
     },
-    link::Stamp,
+    link::Origin,
 };
 
 /// An action for the shell. Effects must be carried out in order. Calls to the broker must start in
@@ -68,8 +68,8 @@ pub struct InboundPublish {
     pub properties: Properties,
     /// The receipt with which to report the result. `Some` exactly for QoS 1 and 2.
     pub receipt: Option<Receipt>,
-    /// The stamp among `properties`, which the shell reads on a link's connection.
-    pub stamp: Option<Stamp>,
+    /// The times from the stamp among `properties`, which the shell reads on a link's connection.
+    pub origin: Option<Origin>,
 }
 
 /// A PUBLISH to write.

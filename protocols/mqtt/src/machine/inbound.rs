@@ -481,6 +481,6 @@ fn to_inbound_publish(
         packet_id: publish.packet_id,
         properties: publish.properties.without(PropertyId::TopicAlias.bit()),
         receipt,
-        stamp: None,
+        origin: None,
     }
 }

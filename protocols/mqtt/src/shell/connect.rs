@@ -36,7 +36,9 @@ use self::{
     waiting::Waiter,
 };
 use super::{
-    Context, ListenerRules, Transport, convert,
+    Context, ListenerRules, Transport,
+    connection::LinkPeer,
+    convert,
     deadlines::{DRAIN_MAX, before},
     guard::Guard,
     input::Input,
@@ -49,7 +51,7 @@ use crate::{
         Auth, ConnAck, Connect, DecodeError, Peer, Properties, PropertyId, PropertyWriter,
         ReasonCode, Utf8Str, Version, Will, packet::PacketType,
     },
-    link::{self, StampReader},
+    link::{self, ClockReading},
 };
 
 /// The window of an MQTT 3 bridge, which cannot announce a Receive Maximum. This is Mosquitto's
@@ -76,7 +78,7 @@ pub(crate) struct LoopStart {
     pub(crate) address: SocketAddr,
     pub(crate) is_bridge: bool,
     /// `Some` if the client has declared itself a link.
-    pub(crate) link: Option<Box<StampReader>>,
+    pub(crate) link: Option<Box<LinkPeer>>,
     pub(crate) has_tls13_tickets: bool,
     /// The maximum number of QoS 1 and 2 messages in flight to the client, until the session
     /// announces another.
@@ -115,7 +117,7 @@ struct OpenedSession {
     granted: Granted,
     meter: Meter,
     guard: Option<Box<Guard>>,
-    link: Option<Box<StampReader>>,
+    link: Option<Box<LinkPeer>>,
     auth_success: Option<Auth>,
     /// The value that was chosen for the `%c` of an override, if the client had no id.
     assigned_part: Option<String>,
@@ -205,8 +207,7 @@ pub(crate) async fn open(
         let identity = limit.run("login", pin!(identified)).await?;
         pending = None;
 
-        let link =
-            StampReader::after_handshake(&connect.properties, context.env.uptime()).map(Box::new);
+        let link = LinkPeer::after_connect(&connect.properties, &context.env);
 
         // The session may wait for a disk, and must not keep memory from other logins meanwhile.
         let (connect, will) = connect.after_login();
@@ -366,7 +367,7 @@ async fn open_session(
     transport: Transport,
     listener_port: u16,
     rules: &ListenerRules,
-    link: Option<Box<StampReader>>,
+    link: Option<Box<LinkPeer>>,
 ) -> Result<OpenedSession, Rejected> {
     let Waiter {
         context, connect, ..
@@ -600,7 +601,7 @@ fn connack_properties(
         let _ = block.binary(PropertyId::AuthenticationData, &data);
     }
     if entered.link.is_some() {
-        link::add_handshake(&mut block, context.env.uptime());
+        link::add_handshake(&mut block, ClockReading::now(&context.env));
     }
 
     if explicit {

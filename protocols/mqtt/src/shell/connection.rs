@@ -17,6 +17,7 @@
 mod answers;
 mod effects;
 mod leaving;
+mod link;
 mod memory;
 mod packets;
 mod pubrels;
@@ -36,6 +37,7 @@ use mainstem_broker::{
 use mainstem_env::{MemoryKind, MemoryLease, Seldom, Stream, TcpControl};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::link::LinkPeer;
 use self::takeover::Takeover;
 use super::{
     Context,
@@ -57,7 +59,6 @@ use super::{
 };
 use crate::{
     codec::{DecodeError, PacketId, Peer, ReasonCode, packet::PacketType},
-    link::StampReader,
     machine::{Effect, Machine, Options, Outbound as Deliverable, Resume, ResumePhase},
 };
 
@@ -91,7 +92,7 @@ pub(crate) struct Shell<'s> {
     address: SocketAddr,
     is_bridge: bool,
     /// `Some` if the client has declared itself a link.
-    link: Option<Box<StampReader>>,
+    link: Option<Box<LinkPeer>>,
     /// True if the client has sent no packet after CONNECT, and so may not have got past the
     /// session tickets of its TLS 1.3 handshake.
     has_unanswered_tickets: bool,

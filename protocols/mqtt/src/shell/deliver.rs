@@ -2,8 +2,6 @@
 //!
 //! The receivers of a message share its encoded properties, and a large payload.
 
-use std::time::Duration;
-
 use mainstem_broker::{Delivery, MountPoint, has_control_character};
 use mainstem_env::Env;
 
@@ -71,9 +69,10 @@ pub(crate) fn write(
         own_properties = mount::own_properties(mount_point, message);
     }
     if is_link {
-        let stamp = link::stamp_of(message, env.uptime(), Duration::ZERO, &env.timeline());
+        let age = link::LocalAge::by_clock(message, &env.timeline());
+        let stamp = link::Stamp::new(message, age, env.uptime());
         let plain = own_properties.unwrap_or_else(|| convert::properties_down(&message.properties));
-        own_properties = Some(link::stamped(&plain, &stamp));
+        own_properties = Some(link::stamped(&plain, stamp));
     }
 
     let encode = || convert::properties_down(&message.properties).raw().clone();

@@ -356,7 +356,7 @@ impl<'s> Inbound<'s> {
     }
 }
 
-fn publish_bytes(publish: &InboundPublish) -> usize {
+pub(super) fn publish_bytes(publish: &InboundPublish) -> usize {
     publish.topic.text().len() + publish.properties.raw().len() + publish.payload.len()
 }
 
@@ -373,6 +373,6 @@ fn to_broker_publish_in(publish: &InboundPublish, mut topic: String) -> broker::
         qos: convert::qos_up(publish.qos),
         retain: publish.retain,
         packet_id: publish.packet_id.map_or(0, PacketId::get),
-        properties: link::unstamped(&publish.properties, publish.stamp),
+        properties: link::unstamped(&publish.properties, publish.origin),
     }
 }

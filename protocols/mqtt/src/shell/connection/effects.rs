@@ -1,6 +1,6 @@
 //! Carries out the machine's effects, and encodes packets into the output.
 
-use mainstem_broker::{Delivery, MountPoint, Rejection, mqtt_api::SITE_REPORT_TOPIC};
+use mainstem_broker::{Delivery, MountPoint, Rejection};
 
 use super::{Shell, convert, deliver};
 use crate::{
@@ -33,6 +33,7 @@ impl Shell<'_> {
 
     fn effect(&mut self, effect: Effect<Delivery>) {
         match effect {
+            Effect::Publish(publish) if self.link.is_some() => self.link_publish(publish),
             Effect::Publish(publish) => self.queue_publish(publish),
             Effect::InvalidPayload(publish) => self.rejected(Rejection::PayloadFormat, &publish),
             Effect::Release(id) => self.inbound.release(self.session, id),
@@ -72,28 +73,10 @@ impl Shell<'_> {
     }
 
     /// Queues a PUBLISH for the broker.
-    fn queue_publish(&mut self, mut publish: InboundPublish) {
-        if let Some(stamps) = &mut self.link {
-            if publish.receipt.is_none() && publish.topic.as_str() == SITE_REPORT_TOPIC {
-                return self.report_site(&publish);
-            }
-
-            let env = &self.context.env;
-            publish.stamp = stamps.read(&publish.properties, env.uptime(), env.wall_ms());
-        }
-
+    pub(super) fn queue_publish(&mut self, publish: InboundPublish) {
         match self.session.mount_point() {
             None => self.inbound.publish(publish, self.deadlines.now),
             Some(mount_point) => self.publish_mounted(mount_point, publish),
-        }
-    }
-
-    /// Passes on a link's report about itself. A report is no message, so neither the ACLs nor the
-    /// mount point apply.
-    #[cold]
-    fn report_site(&mut self, publish: &InboundPublish) {
-        if let Err(rejection) = self.session.report_site(&publish.payload) {
-            self.rejected(rejection, publish);
         }
     }
 

@@ -12,7 +12,8 @@ impl Shell<'_> {
             self.budget.stand_back();
         }
         let capacity = self.input.capacity() - self.input_behind_replies();
-        self.budget.charge(capacity, self.inbound.charge());
+        let publishes = self.inbound.charge() + self.transit_bytes();
+        self.budget.charge(capacity, publishes);
     }
 
     /// Charges the messages and replies that the client has not taken.

@@ -55,13 +55,17 @@ impl Shell<'_> {
 
     /// Whether any packet is buffered, or decoded and not yet enqueued with the broker.
     pub(super) fn has_input(&self) -> bool {
-        self.input.len() > 0 || !self.inbound.is_open() || self.end_after_burst.is_some()
+        self.input.len() > 0
+            || !self.inbound.is_open()
+            || self.end_after_burst.is_some()
+            || self.transit_bytes() > 0
     }
 
     /// Whether [`Self::poll_input`] would make progress without waiting for the broker.
     pub(super) fn can_take_input(&self) -> bool {
         self.has_input()
             && (self.inbound.can_start_burst()
+                || self.can_pass_on_from_transit()
                 || (self.inbound.is_open() && self.end_after_burst.is_some())
                 || (self.takes_input() && self.input.has_frame(self.context.packet_bytes_max)))
     }
@@ -90,6 +94,11 @@ impl Shell<'_> {
                     progress = true;
                     self.enqueued(ticket);
                 }
+                continue;
+            }
+
+            if self.link.is_some() && self.poll_transit(task) {
+                progress = true;
                 continue;
             }
 
@@ -209,7 +218,7 @@ impl Shell<'_> {
                 return false;
             }
             Poll::Ready(true) => {}
-            Poll::Ready(false) => self.end(End::Lost),
+            Poll::Ready(false) => self.end_after_transit(),
         }
         true
     }

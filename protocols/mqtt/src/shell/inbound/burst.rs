@@ -157,7 +157,7 @@ impl<'a> Iterator for RestOfBurst<'a> {
         Some(Follower {
             topic: self.topic,
             payload: &publish.payload,
-            properties: link::unstamped(&publish.properties, publish.stamp),
+            properties: link::unstamped(&publish.properties, publish.origin),
         })
     }
 

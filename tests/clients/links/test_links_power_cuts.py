@@ -1,0 +1,222 @@
+"""A reading keeps its time although its box loses power or is paused, or else says how uncertain that time is."""
+
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from harness.api import Api
+from harness.bad_line import BadLine
+from harness.command_line import CommandLine
+from harness.mqtt_link import device, publish_all, stored, wait_drained, wait_link
+from harness.wait import let_pass
+from harness.wrong_clock import WrongClock
+from links.test_links_times import add_link, create, now_ms
+from upgrades.test_upgrade import consume
+
+UNCERTAINTY = "mainstem-time-uncertainty"
+OFF_S = 5
+# A time is late by the latency of each hop, which a busy machine adds to.
+SLACK_MS = 2000
+# The time in which a link stores what it has learnt about the clocks.
+CHECKPOINT_S = 2
+NTP_TIMES = ("before_the_link", "before_the_start")
+
+
+class Box:
+    """A node without a battery-backed clock, and the true times of its readings."""
+
+    def __init__(self, make_broker, directory, name, is_pausable=False):
+        self.clock = WrongClock(directory, is_pausable=is_pausable)
+        with self.clock.applied():
+            self.node = make_broker(name, restartable=True)
+        self.topic = name
+        self.readings = []
+        create(self.node, self.topic)
+
+    def read(self):
+        with device(self.node) as sensor:
+            before_ms = now_ms()
+            assert sensor.publish(f"{self.topic}/1") == 0
+            self.readings.append((before_ms, now_ms()))
+
+    def cut_power(self, saved_s_ago=0, boots_right=False):
+        """The box boots with the time that it last saved."""
+        let_pass(CHECKPOINT_S, "the box runs")
+        self.node.kill()
+        stopped_at = time.monotonic()
+        let_pass(OFF_S, "the box is off")
+        lost_s = time.monotonic() - stopped_at + saved_s_ago
+        self.clock.set(0 if boots_right else self.clock.ahead_s - lost_s)
+        with self.clock.applied():
+            self.node.start()
+
+    def step_clock(self, ahead_s=0):
+        steps = self.node.metric("mainstem_clock_steps_total")
+        self.clock.set(ahead_s)
+        self.node.wait_metric(steps + 1, "mainstem_clock_steps_total")
+
+    def check(self, centre, uncertain=(), may_be_uncertain=()):
+        """Each reading is dated right, or within its uncertainty. Exactly those in `uncertain` have one."""
+        records = consume(centre, self.topic, len(self.readings))
+        for number, (record, (before_ms, after_ms)) in enumerate(zip(records, self.readings, strict=True)):
+            uncertainty_s = int(dict(record.headers()).get(UNCERTAINTY, 0))
+            error_ms = max(before_ms - record.timestamp()[1], record.timestamp()[1] - after_ms)
+            assert error_ms < SLACK_MS + uncertainty_s * 1000, f"reading {number}"
+            if number not in may_be_uncertain:
+                assert (uncertainty_s > 0) == (number in uncertain), f"reading {number}"
+        return records
+
+
+@pytest.fixture
+def linked(request, broker, make_broker, tmp_path):
+    """Returns a box whose readings a link copies to `broker`, and the line between the two."""
+
+    def link(direction="--out", is_pausable=False):
+        name = "".join(letter for letter in request.node.name if letter.isalnum())[-40:]
+        box = Box(make_broker, tmp_path, name, is_pausable)
+        stack.callback(box.node.kill)
+        create(broker, name)
+
+        owner, remote = (box.node, broker) if direction == "--out" else (broker, box.node)
+        line = stack.enter_context(BadLine(remote.mqtt_port))
+        CommandLine(owner).run("link", "add", name, "--url", f"mqtt://{line.address}", direction, f"{name}/#")
+        wait_link(owner, name, "connected", lambda link: link["state"] == "connected")
+        return box, line
+
+    with ExitStack() as stack:
+        yield link
+
+
+@pytest.mark.parametrize("ntp", ["never", *(pytest.param(it, marks=pytest.mark.long) for it in NTP_TIMES)])
+def test_readings_keep_their_time_through_a_power_cut(broker, linked, ntp):
+    box, line = linked()
+    line.cut(stay_down=True)
+    box.read()
+    box.cut_power(boots_right=ntp == "before_the_start")
+    box.read()
+    if ntp == "before_the_link":
+        box.step_clock()
+        box.read()
+
+    line.heal()
+    box.check(broker)
+
+
+@pytest.mark.long
+def test_two_runs_whose_timestamps_overlap_are_told_apart(broker, linked):
+    box, line = linked()
+    line.cut(stay_down=True)
+    box.read()
+    box.cut_power(saved_s_ago=CHECKPOINT_S + 3)
+    for _ in range(5):
+        box.read()
+        let_pass(1, "the sensor's interval")
+
+    line.heal()
+    box.check(broker)
+    box.step_clock()
+    box.read()
+    box.check(broker)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_ntp", [False, True], ids=["alone", "ntp"])
+def test_a_run_between_two_power_cuts_is_uncertain_unless_its_clock_was_set(broker, linked, has_ntp):
+    box, line = linked()
+    line.cut(stay_down=True)
+    box.read()
+    box.cut_power()
+    box.read()
+    if has_ntp:
+        box.step_clock()
+    box.cut_power()
+    box.read()
+
+    line.heal()
+    box.check(broker, uncertain=[] if has_ntp else [1])
+    last_error = wait_drained(box.node, box.topic).get("last_error") or ""
+    assert (UNCERTAINTY in last_error) != has_ntp
+
+
+def test_a_clock_that_is_set_back_misdates_no_waiting_reading(broker, linked):
+    box, line = linked()
+    box.step_clock(3600)
+    line.cut(stay_down=True)
+    box.read()
+    box.step_clock()
+    let_pass(3, "an outage")
+    box.read()
+
+    line.heal()
+    box.check(broker)
+
+
+@pytest.mark.long
+def test_a_link_notices_the_power_cut_of_its_remote(broker, linked):
+    box, line = linked("--in")
+    line.cut(stay_down=True)
+    box.read()
+    box.cut_power()
+
+    line.heal()
+    (record,) = box.check(broker, uncertain=[0])
+    assert record.timestamp()[1] == pytest.approx(box.readings[0][0], abs=SLACK_MS + 1000)
+
+
+@pytest.mark.parametrize("direction", ["--out", "--in"], ids=["out", "in"])
+def test_a_pause_of_the_senders_machine_misdates_nothing(broker, linked, direction):
+    box, _ = linked(direction, is_pausable=True)
+    box.read()
+    box.check(broker)
+
+    box.clock.pause(box.node.process.pid, OFF_S)
+    for _ in range(3):
+        box.read()
+    # The link may learn of the pause while it has the second reading, which could also be from before the pause.
+    records = box.check(broker, may_be_uncertain=[2, 3])
+    for record, (before_ms, _) in zip(records, box.readings, strict=True):
+        assert record.timestamp()[1] > before_ms - SLACK_MS
+
+
+@pytest.mark.parametrize("direction", ["--out", "--in"], ids=["out", "in"])
+def test_a_burst_that_is_held_after_a_pause_keeps_its_order(broker, linked, direction):
+    box, line = linked(direction, is_pausable=True)
+    line.delay_s = 0.2
+    box.clock.pause(box.node.process.pid, 3)
+
+    payloads = [str(number) for number in range(500)]
+    publish_all(box.node, f"{box.topic}/1", payloads)
+    consume(broker, box.topic, len(payloads))
+    assert stored(broker, box.topic) == payloads
+
+
+@pytest.mark.long
+def test_the_time_and_its_uncertainty_cross_a_further_hop(broker, linked, make_broker):
+    box, line = linked()
+    line.cut(stay_down=True)
+    box.read()
+    for _ in range(2):
+        box.cut_power()
+        box.read()
+
+    beyond = make_broker("power-cuts-beyond")
+    create(beyond, box.topic)
+    add_link(broker, "beyond", beyond, "--out", f"{box.topic}/#")
+    line.heal()
+    box.check(beyond, uncertain=[1])
+    Api(broker).post("/links/remove", name="beyond")
+    beyond.stop()
+
+
+def test_a_pause_during_an_outage_makes_its_readings_uncertain(broker, linked):
+    box, line = linked(is_pausable=True)
+    line.cut(stay_down=True)
+    box.read()
+    box.clock.pause(box.node.process.pid, OFF_S)
+    box.read()
+
+    line.heal()
+    box.check(broker, uncertain=[0, 1])
+    box.read()
+    box.check(broker, uncertain=[0, 1])
