@@ -573,16 +573,6 @@ impl Tables {
         }
     }
 
-    /// Forgets an edge node's last number, because the next message does not follow it in the log.
-    pub fn forget_sequence(&mut self, topic: &Topic<'_>) {
-        let node = node_key(topic);
-        self.drop_numbering(&node);
-        if let Some(state) = self.senders.get_mut(node.as_str()) {
-            state.sequence = Sequence::default();
-            state.replay.restart(None, None);
-        }
-    }
-
     /// The approximate size of the tables in memory.
     pub fn memory_bytes(&self) -> usize {
         self.memory_bytes

@@ -261,11 +261,13 @@ def test_the_tools_search_and_plot_by_name_without_set_up(make_broker):
     names = {10: "Flow", 30: "Flow", 90: "Motor/Temp.1", 50: "Flow"}
     assert names_in_tools(Api(plain), ALL_DATA, direction="backward", limit=1) == names
 
+    # The certificate stays, but the deleted messages may have had the gap of a lost rebirth.
     expire(plain)
     publish(plain, 60)
-    assert names_in_tools(Api(plain), ALL_DATA) == {60: "Flow"}
+    assert names_in_tools(Api(plain), ALL_DATA) == {60: "alias 1"}
     switch_decoder(plain, METRICS)
-    expect_names(plain, {60: "Flow"})
+    publish(plain, "Level", 70)
+    expect_names(plain, {70: "Level"})
     plain.stop()
 
 

@@ -1,13 +1,12 @@
 //! Writes each metric of the Sparkplug messages as a JSON record, at least once.
 //!
 //! The leader of `__mqtt_sparkplug` follows all partitions that hold such messages. The next leader
-//! continues from the last checkpoint, and so needs neither the births in the log nor the
-//! certificates, which may be newer than the checkpoint.
+//! continues from the last checkpoint, and so does not need the births in the log.
 
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
 
 use mainstem_broker_core::{BrokerError, ErrorCode, coordinator::InternalTopic, internal_topics};
-use mainstem_broker_mapping::sparkplug::{BIRTHS, MESSAGES, certificate_of};
+use mainstem_broker_mapping::sparkplug::MESSAGES;
 use mainstem_broker_mqtt_base::partitions_of;
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
@@ -180,8 +179,8 @@ impl DecoderTerm<'_> {
             if parts.core.image().partition(id).is_none() {
                 self.clear(sources.entry(id).or_default());
             } else if !sources[&id].is_open {
-                let is_open = self.open(id, sources).await.is_some();
-                sources.entry(id).or_default().is_open = is_open;
+                let source = sources.entry(id).or_default();
+                source.is_open = self.open(id, source).await.is_some();
             }
             self.checkpoints
                 .store(id, sources.entry(id).or_default())
@@ -198,8 +197,7 @@ impl DecoderTerm<'_> {
     }
 
     /// Gives a source a valid cursor. Returns `None` if that must be tried again.
-    async fn open(&mut self, id: PartitionId, sources: &mut Sources) -> Option<()> {
-        let source = sources.get_mut(&id)?;
+    async fn open(&mut self, id: PartitionId, source: &mut SourceState) -> Option<()> {
         let core = &self.decoder.parts.core;
         let ends = core.leader_ends(id).await.ok()?;
         // A power cut under `flush=os` can take records that the decoder has read.
@@ -219,70 +217,10 @@ impl DecoderTerm<'_> {
             .map(|range| range.offsets.end)
             .max();
         let next = thinned.unwrap_or(Offset::ZERO).max(ends.log_start);
-        if next > Offset::ZERO && self.learn_certificates(id, next, sources).await.is_none() {
-            self.clear(sources.get_mut(&id)?);
-            return None;
-        }
-
-        sources.get_mut(&id)?.cursor = Some(Cursor {
+        source.cursor = Some(Cursor {
             next,
             complete_from: Offset::ZERO,
         });
-        Some(())
-    }
-
-    /// Applies the certificates of the births below `start`. Their values are old, and are not written.
-    async fn learn_certificates(
-        &mut self,
-        id: PartitionId,
-        start: Offset,
-        sources: &mut Sources,
-    ) -> Option<()> {
-        let parts = &self.decoder.parts;
-        let mut node_births = BTreeMap::new();
-        // The edge nodes come first.
-        for filter in BIRTHS.map(certificate_of) {
-            if !parts.join_retained(&[&filter]).await || !parts.retained.catch_up(&[&filter]).await
-            {
-                return None;
-            }
-
-            let mut after = None;
-            loop {
-                let page = parts
-                    .retained
-                    .page(&filter, after.as_deref(), usize::MAX)
-                    .await
-                    .ok()?;
-
-                for birth in page
-                    .entries
-                    .iter()
-                    .filter_map(SparkplugRecord::certified_by)
-                {
-                    let offset = birth.receipt.offset;
-                    if birth.partition == id
-                        && offset < start.0
-                        && let Some(topic) = Topic::parse(&birth.topic)
-                    {
-                        if topic.device.is_none() {
-                            node_births.insert(birth.topic.clone(), offset);
-                        }
-                        if node_births.get(&topic.node_birth()) <= Some(&offset) {
-                            self.apply(&birth, Offset::ZERO, sources).await?;
-                            sources.get_mut(&id)?.tables.forget_sequence(&topic);
-                        }
-                    }
-                    tokio::task::yield_now().await;
-                }
-
-                after = page.next;
-                if after.is_none() {
-                    break;
-                }
-            }
-        }
-
         Some(())
     }
 

@@ -22,12 +22,9 @@ mod state;
 use bytes::Bytes;
 use mainstem_broker_core::Core;
 use mainstem_broker_mapping::{
-    filter, goes_to_overflow,
-    sparkplug::{MESSAGES, birth_of},
-    topic::split_first_level,
+    filter, goes_to_overflow, sparkplug::MESSAGES, topic::split_first_level,
 };
 use mainstem_broker_mqtt_base::scan::Scanned;
-use mainstem_broker_mqtt_retained::RetainedEntry;
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{Image, mqtt_routes::MqttRoute};
 use mainstem_record::PartitionId;
@@ -87,26 +84,6 @@ impl SparkplugRecord {
             is_published: scanned.view.publisher().is_some(),
             is_resent: scanned.view.is_resent(),
         }
-    }
-
-    /// Returns the birth behind a retained message, if that message is a certificate.
-    fn certified_by(entry: &RetainedEntry) -> Option<Self> {
-        if !entry.message.is_certificate {
-            return None;
-        }
-
-        let topic = birth_of(&entry.topic)?;
-        Some(Self {
-            topic: topic.to_owned(),
-            payload: entry.message.payload.clone(),
-            partition: entry.partition,
-            receipt: Receipt {
-                offset: entry.offset.0,
-                timestamp_ms: entry.timestamp.0,
-            },
-            is_published: true,
-            is_resent: false,
-        })
     }
 
     /// Whether the sender's births go to another partition than this record's topic does.

@@ -1,14 +1,14 @@
 //! Finds the last birth before each record of a read, and the deaths that end those births.
 //!
-//! The log is searched backwards. A certificate may be outdated, so it only stands in for records that
-//! the log has lost.
+//! The log is searched backwards. A certificate cannot stand in for a deleted birth, because the messages
+//! that were deleted with it may have had the gap of a lost rebirth.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
-use mainstem_broker_mapping::sparkplug::{BIRTHS, certificate_of};
+use mainstem_broker_mapping::sparkplug::BIRTHS;
 use mainstem_log::LabelFilters;
 use mainstem_record::Offset;
 use mainstem_sparkplug::{Birth, Kind, Receipt, Topic};
@@ -23,7 +23,6 @@ pub(super) struct FoundBirth {
     pub(super) receipt: Receipt,
     /// `None` if the payload cannot be read.
     pub(super) birth: Option<Arc<Birth>>,
-    is_certified: bool,
 }
 
 #[derive(Default)]
@@ -56,32 +55,9 @@ impl LastBirths {
         }
     }
 
-    pub(super) fn has_all_sought(&self) -> bool {
-        self.is_log_searched && self.sought.is_empty()
-    }
-
     /// Ends the births at the topic `birth` that lie before `offset`.
     fn end_at(&mut self, birth: String, offset: i64) {
         self.ends.entry(birth).or_default().insert(offset);
-    }
-
-    pub(super) async fn in_certificates(&mut self, reader: &mut SparkplugReader<'_>) -> Option<()> {
-        let retained = &reader.parts.retained;
-        if !retained
-            .join_with(&["#"], &[], BTreeSet::from([reader.id]))
-            .await
-        {
-            return None;
-        }
-        for topic in Vec::from_iter(self.sought.keys().cloned()) {
-            let page = retained.page(&certificate_of(&topic), None, 1).await.ok()?;
-            if let Some(birth) = page.entries.first().and_then(SparkplugRecord::certified_by)
-                && birth.partition == reader.id
-            {
-                self.add(reader, birth, true).await?;
-            }
-        }
-        Some(())
     }
 
     pub(super) async fn in_log(
@@ -118,7 +94,7 @@ impl LastBirths {
                 if Topic::parse(&record.topic)?.kind == Kind::Death {
                     deaths.push(record);
                 } else {
-                    self.add(reader, record, false).await?;
+                    self.add(reader, record).await?;
                 }
             }
 
@@ -159,36 +135,21 @@ impl LastBirths {
         &mut self,
         reader: &mut SparkplugReader<'_>,
         record: SparkplugRecord,
-        is_certified: bool,
     ) -> Option<()> {
         let receipt = record.receipt;
         let Some(first_needed) = self.sought.get(&record.topic).copied() else {
             return Some(());
         };
-        if self
-            .found
-            .get(&record.topic)
-            .is_some_and(|births| births.contains_key(&receipt.offset))
-        {
-            return Some(());
-        }
 
         let parsing = record.decode(&reader.parts.core, |record| Birth::parse(&record.payload));
         let birth = parsing.await?.ok().map(Arc::new);
         reader.spend(birth.as_deref().map_or(0, Birth::memory_bytes))?;
 
-        if !is_certified && receipt.offset < first_needed {
+        if receipt.offset < first_needed {
             self.sought.remove(&record.topic);
         }
         let of_topic = self.found.entry(record.topic).or_default();
-        of_topic.insert(
-            receipt.offset,
-            FoundBirth {
-                receipt,
-                birth,
-                is_certified,
-            },
-        );
+        of_topic.insert(receipt.offset, FoundBirth { receipt, birth });
         Some(())
     }
 
@@ -226,12 +187,9 @@ impl LastBirths {
             && !is_ended
             && !has_end(topic.birth())
             && !has_end(topic.node_birth())
-            && (own.is_certified
-                || (reader.has_all(Offset(born)..Offset(offset))
-                    && !record.stored.may_be_reborn_elsewhere(
-                        topic,
-                        own.receipt,
-                        &reader.parts.publisher,
-                    )))
+            && reader.has_all(Offset(born)..Offset(offset))
+            && !record
+                .stored
+                .may_be_reborn_elsewhere(topic, own.receipt, &reader.parts.publisher)
     }
 }

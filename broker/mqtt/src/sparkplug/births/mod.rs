@@ -166,15 +166,11 @@ impl BirthSearch<'_> {
     async fn find_last_births(&mut self, records: &[SparkplugRecord]) -> bool {
         let Self { reader, last, .. } = self;
         let env = &reader.parts.core.env;
-        // A producer's birth has no certificate.
-        let are_published = records.iter().all(|record| record.is_published);
         let searching = async {
-            let has_certificates = !are_published || last.in_certificates(reader).await.is_some();
-            last.in_log(reader, Offset(records.last()?.receipt.offset))
-                .await?;
-            has_certificates.then_some(())
+            let end = Offset(records.last()?.receipt.offset);
+            last.in_log(reader, end).await
         };
-        succeeds(env, self.deadline, searching).await || last.has_all_sought()
+        succeeds(env, self.deadline, searching).await
     }
 
     /// Adds each record that follows a readable birth to `named`.
