@@ -151,7 +151,7 @@ extra-clients:
 # Unless tests/clients/durations.txt lists their tests, they start in this order.
 # These tests load their clusters, so only two run at a time.
 DURABILITY_FILES = test_cluster_chaos.py test_cluster_drain.py test_cluster_power.py test_cluster_rolling.py \
-	test_tier_upload.py test_transactions_chaos.py test_mqtt_qos2_chaos.py
+	test_tier_upload.py test_transactions_chaos.py test_mqtt_qos2_chaos.py test_slow_syncs.py
 DURABILITY_CRATES = $(call only,simulation-node) -p mainstem-log -p mainstem-replication
 test-durability: clients-install test-binary ## the long tests that look for lost data, on the test binary: about 10 minutes
 	@./scripts/beside durability-rust durability-clients

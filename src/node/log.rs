@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use mainstem_config::Config;
 use mainstem_env::MemFs;
-use mainstem_log::{Log, LogError, LogEvent, LogOptions};
+use mainstem_log::{Log, LogError, LogEvent, LogOptions, SyncOverlap};
 use mainstem_metadata::{FeatureLevel, INCARNATION_FILE, Metadata};
 use mainstem_record::BrokerId;
 use tokio::sync::mpsc;
@@ -52,6 +52,7 @@ pub(super) fn apply_metadata(log: &Log, config: &Config, metadata: &Metadata) {
     }
     if image.feature_level >= FeatureLevel::V8 {
         log.allow_dated_points();
+        log.allow_overlapping_syncs();
     }
 
     let dynamic = image
@@ -90,6 +91,7 @@ fn log_options(deps: &NodeDeps) -> LogOptions {
         shard_inflight_bytes_max: storage.shard_inflight_bytes_max,
         journal_bytes: storage.journal_bytes,
         journal_total_bytes_max: storage.journal_total_bytes_max,
+        sync_overlap: SyncOverlap::IfFaster,
         journal_linger: Duration::from_millis(storage.journal_linger_ms),
         journal_linger_follows_load: is_unset("mainstem.journal.linger.ms"),
         forwarded_linger: Duration::from_millis(config.mqtt.linger_ms),

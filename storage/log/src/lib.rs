@@ -67,7 +67,7 @@ pub use event::{EVENTS_MAX, LogEvent, PartitionFailure, RollReason, ShardFailure
 pub use integrity::damage::{Damage, DamageKind};
 pub use integrity::digest::{CHUNK_BYTES, SegmentHasher};
 pub use log::Log;
-pub use options::LogOptions;
+pub use options::{LogOptions, SyncOverlap};
 pub use partition::append::{
     Ack, Append, AppendTicket, Appended, BACKDATE_BIT, BURST_BYTES_MAX, Doubt, Qos2Id,
     ReplicaAppend, VerificationGuard,

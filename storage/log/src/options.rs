@@ -24,6 +24,8 @@ pub struct LogOptions {
     pub journal_bytes: u64,
     /// The limit on the combined size of all journals. See [`LogOptions::ring_bytes`].
     pub journal_total_bytes_max: u64,
+    /// Whether journal syncs may overlap, once [`crate::Log::allow_overlapping_syncs`] was called.
+    pub sync_overlap: SyncOverlap,
     /// The interval between journal syncs while only [`crate::Ack::Unhurried`] appends wait.
     pub journal_linger: Duration,
     /// True if `journal_linger` applies only while the node is [busy](mainstem_env::Env::cpu_load).
@@ -62,6 +64,15 @@ pub struct LogOptions {
     pub proof_file: Option<PathBuf>,
 }
 
+/// Whether a journal begins a sync while earlier ones are in flight.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SyncOverlap {
+    Never,
+    Always,
+    /// The start times the disk. Syncs overlap if they are slow, and the disk serves several at once.
+    IfFaster,
+}
+
 // === impl LogOptions ===
 
 impl LogOptions {
@@ -75,6 +86,7 @@ impl LogOptions {
             shard_inflight_count_max: 65_536,
             journal_bytes: 64 << 20,
             journal_total_bytes_max: 256 << 20,
+            sync_overlap: SyncOverlap::Never,
             journal_linger: Duration::from_millis(1),
             journal_linger_follows_load: false,
             forwarded_linger: Duration::ZERO,

@@ -20,6 +20,8 @@ pub enum Bug {
     NoSyncOfReplay,
     /// Torn journal payloads are accepted as valid.
     UncheckedJournal,
+    /// Replay applies the journal records that follow a missing one.
+    ReplayPastGap,
     /// The journal frees records whose segments have not been synced.
     TrimAhead,
     /// A segment is sealed without waiting for its sync.
@@ -115,7 +117,7 @@ pub(crate) const fn planted(_: Bug) -> bool {
 #[cfg(debug_assertions)]
 impl Bug {
     /// Every bug that can be planted.
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 37] = [
         Self::EarlyAck,
         Self::EarlyRead,
         Self::NoSegmentSync,
@@ -123,6 +125,7 @@ impl Bug {
         Self::NoReplay,
         Self::NoSyncOfReplay,
         Self::UncheckedJournal,
+        Self::ReplayPastGap,
         Self::TrimAhead,
         Self::NoSyncBeforeSeal,
         Self::NoDirectorySync,

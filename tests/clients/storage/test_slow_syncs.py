@@ -1,4 +1,4 @@
-"""A node logs one line if acknowledgements wait for slow syncs. The benchmarks' slow.c makes the syncs slow."""
+"""A node explains slow syncs in its log, and overlaps them safely. The benchmarks' slow.c makes the syncs slow."""
 
 import re
 import time
@@ -7,6 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from bench.standard.imitation import Imitation
+from harness.cluster_drill import ClusterDrill
 from harness.device import Device
 from harness.wait import until
 
@@ -14,6 +15,7 @@ SYNC_MS = 5
 LINE = re.compile(r"acknowledgements wait for slow disk syncs.*mainstem\.flush=os.*power cut.*mean_sync_ms=([\d.]+)")
 # Two of the node's checks, with enough syncs for a verdict.
 CHECKS_S, MESSAGES_MIN = 11, 200
+POWER_CUTS = 3
 
 
 @pytest.fixture
@@ -64,4 +66,29 @@ def test_slow_syncs_in_the_background_are_not_mentioned(make_cluster, end_cluste
     for node in nodes:
         assert node.metric("mainstem_log_journal_seconds_count") + node.metric("mainstem_log_sync_seconds_count") > 0
     assert [logged_sync_times(node) for node in nodes] == [[], [], []]
+    end_cluster(cluster)
+
+
+@pytest.mark.long
+@pytest.mark.default_timers
+@pytest.mark.timeout(600)
+def test_nothing_acknowledged_is_lost_when_the_power_fails_under_overlapping_syncs(
+    make_cluster, end_cluster, slow_disk
+):
+    cluster = make_cluster("power-overlap", 3, disks=True)
+    drill = ClusterDrill(cluster)
+    try:
+        for _ in range(POWER_CUTS):
+            cluster.cut_power(cluster.nodes.values())
+            cluster.heal()
+            drill.wait_whole()
+            drill.wait_flowing()
+        print(drill.finish(), flush=True)
+    finally:
+        drill.close()
+
+    # A start on a busy machine may decide against the overlap.
+    starts = sum(node.log_path.read_text().count("journal syncs will overlap") for node in cluster.nodes.values())
+    print(f"{starts} starts have chosen the overlap")
+    assert starts > 0
     end_cluster(cluster)

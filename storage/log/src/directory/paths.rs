@@ -67,6 +67,11 @@ pub(crate) fn scrub(dir: &Path) -> PathBuf {
     dir.join("scrub")
 }
 
+/// Returns the file in which a start times the disk's syncs.
+pub(crate) fn sync_probe(dir: &Path) -> PathBuf {
+    dir.join("sync-probe").with_extension(TEMPORARY)
+}
+
 /// The directory of the shards' rings.
 pub(crate) fn journal(dir: &Path) -> PathBuf {
     dir.join("journal")

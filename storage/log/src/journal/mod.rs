@@ -19,8 +19,11 @@
 //!   of a cut is synced before the file is truncated, and replay skips the truncated data.
 //!
 //! # Invariants
-//! - Rounds run strictly one after another, and each round is synced. So only the newest record
-//!   with payload can be torn, and that record was never acknowledged.
+//! - On some disks a few records are in flight at once ([`overlap`]). Each has a sync of its own, and
+//!   they **complete in order**. So no record after a missing or torn one was acknowledged, and
+//!   replay ignores them all. A record without a sync is in flight alone, so the next sync covers it.
+//! - Linux reports a write error once for each open file. So records that are in flight together
+//!   never share an open file, and each one's file was opened before the record was written.
 //! - Each record states which earlier records were durable. If such a record is unreadable, that is
 //!   corruption below the synced point: the start reports the corruption and truncates nothing.
 //! - A record is overwritten only after a later durable record has declared the record not live.
@@ -40,6 +43,7 @@
 mod file;
 mod header;
 mod inspect;
+mod overlap;
 mod record;
 mod replay;
 mod ring;
@@ -48,7 +52,12 @@ mod scan;
 mod tests;
 mod worker;
 
-use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use mainstem_env::{Env, File};
 use tokio::sync::{mpsc, oneshot};
@@ -56,9 +65,11 @@ use tokio::sync::{mpsc, oneshot};
 pub(crate) use file::{RingFile, open};
 pub(crate) use header::{RING_BYTES_MAX, RING_BYTES_MIN};
 pub(crate) use inspect::{Inspected, Record, inspect};
+pub(crate) use overlap::Overlap;
 pub(crate) use record::{BLOCK_BYTES, ENTRIES_MAX, ENTRY_PAYLOAD_BYTES_MAX, Entry};
 pub(crate) use replay::{Piece, Plan, Target, plan_ring_replay, replay};
 
+use overlap::InFlight;
 use record::{Head, blocks_of};
 use ring::Ring;
 use worker::{Payloads, Write};
@@ -78,6 +89,7 @@ pub(crate) const ENTRY_BYTES: usize = record::ENTRY_BYTES;
 
 /// The shard's handle to the journal. The handle places records, and the worker does the I/O.
 pub(crate) struct Journal {
+    env: Env,
     path: PathBuf,
     file: Arc<dyn File>,
     header: header::Header,
@@ -85,7 +97,9 @@ pub(crate) struct Journal {
     /// For each partition with live records, the oldest such sequence and the partition's slot.
     holders: BTreeSet<(u64, usize)>,
     worker: mpsc::Sender<Write>,
-    writing: Option<WriteInFlight>,
+    /// The records in flight, oldest first.
+    writing: VecDeque<WriteInFlight>,
+    overlap: Arc<Overlap>,
 }
 
 /// One partition's contribution to a round.
@@ -102,6 +116,7 @@ struct WriteInFlight {
     sequence: u64,
     trim: u64,
     syncs: bool,
+    _counted: InFlight,
 }
 
 /// The result of a finished round.
@@ -125,7 +140,7 @@ pub(crate) struct Round {
 /// The thread that writes a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteThread {
-    /// The journal's thread writes, while the shard continues.
+    /// Another thread writes, while the shard continues.
     Worker,
     /// The shard writes and blocks, because the shard is otherwise idle. This saves two hand-offs
     /// between threads.
@@ -142,18 +157,25 @@ pub(crate) struct RecordPlace {
 
 impl Journal {
     /// Starts the worker of an empty ring.
-    pub(crate) fn start(env: &Env, shard: usize, ring: RingFile) -> std::io::Result<Self> {
+    pub(crate) fn start(
+        env: &Env,
+        shard: usize,
+        ring: RingFile,
+        overlap: Arc<Overlap>,
+    ) -> std::io::Result<Self> {
         let (worker, writes) = mpsc::channel(1);
         let run = worker::run(ring.file.clone(), writes);
         env.tasks.dedicated("log-journal", shard, Box::pin(run))?;
         Ok(Self {
+            env: env.clone(),
             path: ring.path,
             file: ring.file,
             ring: Ring::new(ring.header.bytes),
             header: ring.header,
             holders: BTreeSet::new(),
             worker,
-            writing: None,
+            writing: VecDeque::new(),
+            overlap,
         })
     }
 
@@ -162,7 +184,16 @@ impl Journal {
     }
 
     pub(crate) fn is_writing(&self) -> bool {
-        self.writing.is_some()
+        !self.writing.is_empty()
+    }
+
+    /// Returns true if a record that is synced may begin now. Any other record needs a journal that
+    /// is not writing.
+    pub(crate) fn accepts_record(&self) -> bool {
+        match self.writing.back() {
+            Some(newest) => newest.syncs && self.overlap.has_room(),
+            None => true,
+        }
     }
 
     pub(crate) fn used_bytes(&self) -> u64 {
@@ -230,6 +261,13 @@ impl Journal {
     pub(crate) fn write(&mut self, round: Round, by: WriteThread, now: Duration) {
         let (write, in_flight) = self.prepare_write(round, now);
         match by {
+            _ if self.is_writing() => {
+                assert!(write.syncs, "only a record with its own sync may overlap");
+                let fs = self.env.fs.clone();
+                let path = self.path.clone();
+                let work = move || write.open_and_run(&*fs, &path);
+                self.env.tasks.blocking("log-overlap", Box::new(work));
+            }
             WriteThread::Shard => write.run(&*self.file),
             WriteThread::Worker => {
                 // The channel has room, since the previous write is over. If the worker is gone,
@@ -237,7 +275,7 @@ impl Journal {
                 let _ = self.worker.try_send(write);
             }
         }
-        self.writing = Some(in_flight);
+        self.writing.push_back(in_flight);
     }
 
     /// Splits a round into the record for the writing thread, and the state that awaits the result.
@@ -293,13 +331,14 @@ impl Journal {
             sequence: place.sequence,
             trim,
             syncs,
+            _counted: self.overlap.begin(),
         };
         (write, in_flight)
     }
 
-    /// Waits for the record that is being written. Never completes if there is none.
+    /// Waits for the oldest record in flight. Never completes if there is none.
     pub(crate) async fn done(&mut self) -> RoundDone {
-        let Some(writing) = &mut self.writing else {
+        let Some(writing) = self.writing.front_mut() else {
             return std::future::pending().await;
         };
         let result = match (&mut writing.done).await {
@@ -308,7 +347,7 @@ impl Journal {
             // reported as durable.
             Err(_) => return std::future::pending().await,
         };
-        let Some(writing) = self.writing.take() else {
+        let Some(writing) = self.writing.pop_front() else {
             return std::future::pending().await;
         };
 

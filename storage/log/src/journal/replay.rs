@@ -226,9 +226,11 @@ pub(crate) fn plan_ring_replay(
             .ok_or_else(|| hole(found.head.sequence, Some(found.position)))?;
 
         let is_durable = head.sequence <= live.durable;
+        let mut is_torn = false;
         for piece in pieces_of(&file, found.position, entries) {
             // In a record that was not known to be durable, a torn payload was never acknowledged.
             if !is_durable && !piece.is_good().map_err(io)? {
+                is_torn = true;
                 continue;
             }
 
@@ -253,6 +255,11 @@ pub(crate) fn plan_ring_replay(
             if entry.length > 0 {
                 plan.pieces.entry(target).or_default().push(piece);
             }
+        }
+
+        // Later records were not acknowledged either, and may continue the torn payload.
+        if is_torn {
+            break;
         }
     }
 

@@ -8,6 +8,7 @@ use super::{
     header::SLOTS,
     record::{self, BLOCK_BYTES, ENTRY_BYTES, Entry, HEAD_BYTES, Head},
 };
+use crate::planted::{Bug, planted};
 
 /// The size of one read.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -82,8 +83,8 @@ pub(crate) fn read(
     Ok(record::decode(&front, head.ring))
 }
 
-/// Selects the live records: those from the newest record's trim point on. Fails if a record that
-/// was known to be durable is missing.
+/// Selects the live records: those from the newest record's trim point on, up to the first one that
+/// is missing. Fails if that record was known to be durable.
 pub(crate) fn live(mut found: BTreeMap<u64, FoundRecord>) -> Result<Live, Hole> {
     let Some(newest) = found.last_key_value().map(|(_, newest)| newest.head) else {
         return Ok(Live::default());
@@ -94,7 +95,7 @@ pub(crate) fn live(mut found: BTreeMap<u64, FoundRecord>) -> Result<Live, Hole> 
     let mut expected = newest.trim.max(1);
     let mut position = None;
     for (sequence, found) in found.split_off(&expected) {
-        if sequence > expected && expected <= durable {
+        if sequence > expected && (expected <= durable || !planted(Bug::ReplayPastGap)) {
             break;
         }
         let blocks = record::blocks_of(found.head.entries, found.head.payload);

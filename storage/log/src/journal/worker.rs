@@ -3,11 +3,12 @@
 
 use std::{
     io::{self, IoSlice},
+    path::Path,
     sync::Arc,
 };
 
 use bytes::Bytes;
-use mainstem_env::File;
+use mainstem_env::{File, Fs, OpenMode};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::planted::{Bug, planted};
@@ -44,6 +45,15 @@ pub(crate) async fn run(file: Arc<dyn File>, mut writes: mpsc::Receiver<Write>) 
 // === impl Write ===
 
 impl Write {
+    /// Like [`Write::run`], in an open file of its own. A concurrent sync can then not take the report
+    /// of this record's write error, and this sync takes no other's. Blocks.
+    pub(super) fn open_and_run(self, fs: &dyn Fs, path: &Path) {
+        match fs.open(path, OpenMode::ReadWrite) {
+            Ok(file) => self.run(&*file),
+            Err(error) => _ = self.reply.send(Err(error)),
+        }
+    }
+
     /// Writes the record, syncs if requested, and sends the result. Blocks.
     pub(super) fn run(mut self, file: &dyn File) {
         for (entry, payload) in self.entries.iter_mut().zip(&self.payloads) {

@@ -25,7 +25,7 @@ use crate::{
         damage::{Damage, Damages},
         upkeep::{self, ScrubState},
     },
-    journal::{RING_BYTES_MAX, RING_BYTES_MIN, replay},
+    journal::{Overlap, RING_BYTES_MAX, RING_BYTES_MIN, replay},
     metrics::Metrics,
     options::LogOptions,
     partition::{
@@ -150,6 +150,7 @@ impl Log {
         let (clean_run, checkpoint) = prepare(&env, options.dir.clone(), must_exist).await?;
         let checkpoint = Arc::new(checkpoint);
         replay(&env, &options, &checkpoint).await?;
+        let overlap = Overlap::choose(&env, &options).await;
 
         let files = Arc::new(Files::new(
             &env,
@@ -168,6 +169,7 @@ impl Log {
             checkpoint: checkpoint.clone(),
             producer_expiry: ProducerExpiry::new(env.clock.clone(), expiry_ms(&options)),
             dates_points: Arc::default(),
+            overlap: Arc::new(overlap),
             env,
             options,
             files,
@@ -258,6 +260,12 @@ impl Log {
     /// [`Partition::last_write_ms`] survives a restart.
     pub fn allow_dated_points(&self) {
         self.inner.tools.dates_points.store(true, Ordering::Relaxed);
+    }
+
+    /// Lets journal syncs overlap as [`LogOptions::sync_overlap`] says. After a power cut, releases
+    /// up to 0.7.0 would replay such a journal past a missing record.
+    pub fn allow_overlapping_syncs(&self) {
+        self.inner.tools.overlap.allow();
     }
 
     /// Returns the indexes and caches for reads that select records by label.

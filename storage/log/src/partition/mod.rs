@@ -49,6 +49,7 @@ use crate::{
     directory::space::SpaceAlarm,
     error::{AppendError, PartitionError, ReadError},
     integrity::damage::Damages,
+    journal::Overlap,
     metrics::Metrics,
     options::LogOptions,
     partition::{
@@ -96,6 +97,7 @@ pub(crate) struct Tools {
     pub(crate) producer_expiry: ProducerExpiry,
     /// True once recovery points may have the time of the last write.
     pub(crate) dates_points: Arc<AtomicBool>,
+    pub(crate) overlap: Arc<Overlap>,
 }
 
 struct PartitionInner {

@@ -53,6 +53,8 @@ pub(crate) struct Active {
     pub(crate) saved_position: u64,
     /// The position up to which the segment file itself is synced.
     pub(crate) in_place: u64,
+    /// The position at which the payload of the newest journal record ends, durable or not.
+    pub(crate) journal_end: u64,
     /// The sequence of the oldest journal record with data that is not synced in the segment file.
     pub(crate) journaled: Option<u64>,
     /// The value of `journaled` from before the in-flight sync that frees journal space.
@@ -92,6 +94,7 @@ impl Active {
             room: Preallocation::behind(position),
             saved_position: position,
             in_place: position,
+            journal_end: position,
             journaled: None,
             journaled_before: None,
             digest,
@@ -108,6 +111,11 @@ impl Active {
 
     pub(crate) fn is_dirty(&self) -> bool {
         self.synced_position < self.position
+    }
+
+    /// Returns true if a journal record with bytes of this segment is being synced.
+    pub(crate) fn has_record_in_flight(&self) -> bool {
+        self.synced_position < self.journal_end
     }
 
     /// Returns true if all bytes are synced in the segment file itself.

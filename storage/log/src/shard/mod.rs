@@ -33,7 +33,7 @@ use crate::{
     directory::{paths, space::SpaceGuard},
     error::{AppendError, LogError, PartitionError},
     event::{LogEvent, ShardFailure},
-    journal::{ENTRY_PAYLOAD_BYTES_MAX, Journal},
+    journal::{ENTRY_PAYLOAD_BYTES_MAX, Journal, Overlap},
     metrics::Metrics,
     options::LogOptions,
     partition::{
@@ -101,6 +101,7 @@ pub(crate) struct ShardCore {
     pub(crate) checkpoint: Arc<Checkpoint>,
     /// `None` until the journal is created.
     pub(crate) journal: Option<Journal>,
+    pub(crate) overlap: Arc<Overlap>,
     pub(crate) linger: Linger,
     /// True if the journal must be created, for `flush=always` or for many small interval syncs.
     pub(crate) journal_wanted: bool,
@@ -166,6 +167,7 @@ impl ShardCore {
             alarm,
             producer_expiry,
             dates_points,
+            overlap,
             ..
         } = tools.clone();
         let space = SpaceGuard::new(alarm);
@@ -197,6 +199,7 @@ impl ShardCore {
             dates_points,
             checkpoint,
             journal: None,
+            overlap,
             linger,
             journal_wanted: false,
             journal_batch_bytes: 0,
@@ -248,11 +251,7 @@ impl ShardCore {
 
     /// Returns true if the journal is free for a round.
     fn awaits_journal_round(&self) -> bool {
-        let is_idle = self
-            .journal
-            .as_ref()
-            .is_some_and(|journal| !journal.is_writing());
-        is_idle && !self.health.has_failed()
+        self.journal.as_ref().is_some_and(Journal::accepts_record) && !self.health.has_failed()
     }
 
     fn next_deadline(&self) -> Option<Duration> {

@@ -1,178 +1,18 @@
 //! A disk that stalls under one shard stalls nobody who does not need that shard.
 
-use std::{
-    collections::HashSet,
-    io::{self, IoSlice},
-    path::Path,
-    sync::Arc,
-};
+use std::{collections::HashSet, sync::Arc};
 
-use mainstem_env::{DirEntry, DirLock, Env, File, Fs, MemFs, OpenMode, Space};
+use mainstem_env::{Env, MemFs};
 use mainstem_log::{Flush, Log, LogError, LogOptions, Partition};
 use mainstem_record::{PartitionId, TopicId};
-use parking_lot::{Condvar, Mutex};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::clock::SharedClock;
+use crate::gate::{Gate, GateFs, Stalled, two_workers};
 use crate::support::{append, batch, options, partition_id, segment_spec, spec, values};
 
 const SHARDS: usize = 2;
-
-/// Which calls wait.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stalled {
-    Writes,
-    Syncs,
-    Removals,
-    Renames,
-}
-
-/// Holds calls back while it is closed.
-#[derive(Default)]
-struct Gate {
-    state: Mutex<GateState>,
-    changed: Condvar,
-    /// The threads that synced a journal, one for each sync.
-    journal_syncs: Mutex<Vec<String>>,
-    /// Files that were closed, each with the thread that did it.
-    closed_files: Mutex<Vec<(String, String)>>,
-}
-
-#[derive(Default)]
-struct GateState {
-    /// What is held back, of files whose path has one of these in it.
-    closed: Option<(Stalled, Vec<String>)>,
-    waiting: usize,
-}
-
-/// A file system in memory with a gate.
-#[derive(Clone)]
-struct GateFs {
-    inner: MemFs,
-    gate: Arc<Gate>,
-}
-
-struct GateFile {
-    inner: Arc<dyn File>,
-    path: String,
-    gate: Arc<Gate>,
-}
-
-impl Gate {
-    fn pass(&self, what: Stalled, path: &str) {
-        let mut state = self.state.lock();
-        let is_held = |state: &GateState| {
-            let closed = state.closed.as_ref();
-            closed.is_some_and(|(held, paths)| {
-                *held == what && paths.iter().any(|part| path.contains(part))
-            })
-        };
-        if !is_held(&state) {
-            return;
-        }
-        state.waiting += 1;
-        self.changed.notify_all();
-        while is_held(&state) {
-            self.changed.wait(&mut state);
-        }
-        state.waiting -= 1;
-    }
-
-    fn close(&self, what: Stalled, paths: Vec<String>) {
-        self.state.lock().closed = Some((what, paths));
-    }
-
-    /// Blocks until a call is held back.
-    fn wait_for_somebody(&self) {
-        let mut state = self.state.lock();
-        while state.waiting == 0 {
-            self.changed.wait(&mut state);
-        }
-    }
-
-    fn open(&self) {
-        self.state.lock().closed = None;
-        self.changed.notify_all();
-    }
-}
-
-impl Fs for GateFs {
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(GateFile {
-            inner: self.inner.open(path, mode)?,
-            path: path.display().to_string(),
-            gate: self.gate.clone(),
-        }))
-    }
-    fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.inner.create_dir_all(path)
-    }
-    fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
-        self.inner.read_dir(path)
-    }
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.gate
-            .pass(Stalled::Renames, &from.display().to_string());
-        self.inner.rename(from, to)
-    }
-    fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.inner.remove_file(path)
-    }
-    fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.gate
-            .pass(Stalled::Removals, &path.display().to_string());
-        self.inner.remove_dir_all(path)
-    }
-    fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.inner.sync_dir(path)
-    }
-    fn exists(&self, path: &Path) -> io::Result<bool> {
-        self.inner.exists(path)
-    }
-    fn space(&self, path: &Path) -> io::Result<Space> {
-        self.inner.space(path)
-    }
-    fn lock(&self, path: &Path) -> io::Result<Box<dyn DirLock>> {
-        self.inner.lock(path)
-    }
-}
-
-impl Drop for GateFile {
-    fn drop(&mut self) {
-        let thread = std::thread::current().name().unwrap_or_default().to_owned();
-        let closed = (std::mem::take(&mut self.path), thread);
-        self.gate.closed_files.lock().push(closed);
-    }
-}
-
-impl File for GateFile {
-    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.inner.read_at(buffer, offset)
-    }
-    fn write_all_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
-        self.gate.pass(Stalled::Writes, &self.path);
-        self.inner.write_all_vectored_at(slices, offset)
-    }
-    fn sync_data(&self) -> io::Result<()> {
-        self.gate.pass(Stalled::Syncs, &self.path);
-        if self.path.contains(".ring") {
-            let thread = std::thread::current().name().unwrap_or_default().to_owned();
-            self.gate.journal_syncs.lock().push(thread);
-        }
-        self.inner.sync_data()
-    }
-    fn sync_all(&self) -> io::Result<()> {
-        self.gate.pass(Stalled::Syncs, &self.path);
-        self.inner.sync_all()
-    }
-    fn len(&self) -> io::Result<u64> {
-        self.inner.len()
-    }
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.inner.set_len(len)
-    }
-}
 
 /// As the log spreads partitions over shards.
 fn shard_of(id: PartitionId) -> usize {
@@ -186,10 +26,7 @@ async fn put(partition: &Partition, value: &str) {
 }
 
 async fn check(what: Stalled, tail_cache_bytes: usize) {
-    let fs = GateFs {
-        inner: MemFs::new(),
-        gate: Arc::default(),
-    };
+    let fs = GateFs::over(MemFs::new());
     let gate = fs.gate.clone();
     let options = LogOptions {
         shards: SHARDS,
@@ -220,7 +57,7 @@ async fn check(what: Stalled, tail_cache_bytes: usize) {
     let directory = format!("/{}/", stalled.id().index.0);
     gate.close(what, vec![directory, "/0.ring".to_owned()]);
     let waiting = stalled.append(append(batch(&["d"]))).await.unwrap();
-    gate.wait_for_somebody();
+    gate.wait_for(1);
     // While the disk stands still under the first shard: what the other one does is not held up,
     // nor is who reads what the first one has written before.
     for value in ["d", "e"] {
@@ -235,14 +72,6 @@ async fn check(what: Stalled, tail_cache_bytes: usize) {
     gate.open();
     assert_eq!(waiting.await.unwrap().base_offset.0, 3);
     assert_eq!(values(stalled).await, ["a", "b", "c", "d"]);
-}
-
-fn two_workers() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .unwrap()
 }
 
 #[test]
@@ -263,10 +92,7 @@ fn last_journal_sync(gate: &Gate) -> Option<String> {
 #[test]
 fn shard_syncs_its_journal_itself_for_one_waiter_after_the_other_and_for_nobody_else() {
     two_workers().block_on(async {
-        let fs = GateFs {
-            inner: MemFs::new(),
-            gate: Arc::default(),
-        };
+        let fs = GateFs::over(MemFs::new());
         let gate = fs.gate.clone();
         let clock = SharedClock::default();
         let env = Env {
@@ -298,7 +124,7 @@ fn shard_syncs_its_journal_itself_for_one_waiter_after_the_other_and_for_nobody_
         // Several in one record: more of them are on their way meanwhile.
         gate.close(Stalled::Syncs, vec!["/0.ring".to_owned()]);
         let first = durable.append(append(batch(&["f"]))).await.unwrap();
-        gate.wait_for_somebody();
+        gate.wait_for(1);
         let mut behind = Vec::new();
         for value in ["g", "h"] {
             behind.push(durable.append(append(batch(&[value]))).await.unwrap());
@@ -316,10 +142,7 @@ fn shard_syncs_its_journal_itself_for_one_waiter_after_the_other_and_for_nobody_
 #[test]
 fn file_of_a_removed_partition_is_not_closed_by_its_shard() {
     two_workers().block_on(async {
-        let fs = GateFs {
-            inner: MemFs::new(),
-            gate: Arc::default(),
-        };
+        let fs = GateFs::over(MemFs::new());
         let gate = fs.gate.clone();
         let env = Env::real().with_fs(Arc::new(fs));
         let options = LogOptions {
@@ -342,10 +165,7 @@ fn file_of_a_removed_partition_is_not_closed_by_its_shard() {
 #[test]
 fn slow_removal_of_a_topic_holds_up_nobody_who_looks_partitions_up() {
     two_workers().block_on(async {
-        let fs = GateFs {
-            inner: MemFs::new(),
-            gate: Arc::default(),
-        };
+        let fs = GateFs::over(MemFs::new());
         let gate = fs.gate.clone();
         let env = Env::real().with_fs(Arc::new(fs));
         let registry = prometheus::Registry::new();
@@ -364,7 +184,7 @@ fn slow_removal_of_a_topic_holds_up_nobody_who_looks_partitions_up() {
             let _ = sender.send(remover.remove_unknown(&known).await);
         };
         env.spawn("remove", work);
-        gate.wait_for_somebody();
+        gate.wait_for(1);
         // This changes the partitions, which waits for all who only look.
         assert!(matches!(
             log.open_partition(kept).await,
@@ -384,10 +204,7 @@ fn slow_removal_of_a_topic_holds_up_nobody_who_looks_partitions_up() {
 #[test]
 fn delayed_deletion_that_has_begun_takes_no_file_of_a_later_opening() {
     two_workers().block_on(async {
-        let fs = GateFs {
-            inner: MemFs::new(),
-            gate: Arc::default(),
-        };
+        let fs = GateFs::over(MemFs::new());
         let gate = fs.gate.clone();
         let env = Env::real().with_fs(Arc::new(fs));
         let registry = prometheus::Registry::new();
@@ -403,7 +220,7 @@ fn delayed_deletion_that_has_begun_takes_no_file_of_a_later_opening() {
             .drop_segments(&[sealed.segment], sealed.end)
             .await
             .unwrap();
-        gate.wait_for_somebody();
+        gate.wait_for(1);
 
         let (remover, id) = (log.clone(), first.id());
         let mut removal = env.start("remove", async move { remover.remove_partition(id).await });

@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 use prometheus::Registry;
 
 use crate::support::{
-    append, at_once, batch_of, inline_env, options, partition_id, run, segment_spec, spec, values,
+    any_overlap, append, at_once, batch_of, inline_env, options, partition_id, run, segment_spec,
+    spec, values,
 };
 
 const SEEDS: u64 = 30;
@@ -152,6 +153,7 @@ async fn live(
     let registry = Registry::new();
     let mut options = LogOptions {
         shards: 1 + dice.index(3),
+        sync_overlap: any_overlap(&mut dice),
         ..options()
     };
     if flush != Flush::Always {
@@ -167,8 +169,12 @@ async fn live(
         .one_in(3)
         .then(|| Crash::after(&fs, dice.below(60), &mut dice.clone()));
     let started = Log::start(process.env.clone(), options, &registry).await;
-    let (log, _events) = started.unwrap();
+    let (log, mut events) = started.unwrap();
+    log.allow_overlapping_syncs();
     let partitions = open(&log, flush).await;
+    if let Ok(event) = events.try_recv() {
+        panic!("a crash does no harm below a synced point: {event:?}");
+    }
     if early.is_some_and(|early| early.has_come()) {
         process.end();
         return (fs.take_image().unwrap(), [0, 0]);
@@ -236,6 +242,12 @@ fn crash_lap_after_lap(flush: Flush, seed_count: u64) {
         );
         assert!(trims > 0);
     }
+}
+
+/// One seed of crashes under `always`, for the planted bugs.
+#[cfg(debug_assertions)]
+pub(crate) fn history(seed: u64) {
+    simulation_run(seed, Flush::Always, &mut [0, 0]);
 }
 
 fn simulation_run(seed: u64, flush: Flush, totals: &mut [u64; 2]) {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use mainstem_env::{BoxFuture, Env, Fs, Tasks};
 use mainstem_log::{
     Ack, Append, Commit, Flush, Log, LogError, LogEvent, LogOptions, Partition, PartitionSettings,
-    PartitionSpec, Read, ReadError, Role, SegmentSpec,
+    PartitionSpec, Read, ReadError, Role, SegmentSpec, SyncOverlap,
     verify::{Finding, Severity, verify},
 };
 use mainstem_record::{
@@ -18,6 +18,7 @@ use mainstem_record::{
     PartitionId, PartitionIndex, ProducerEpoch, ProducerId, SegmentId, Sequence, TimestampMs,
     TimestampType, TopicId, records,
 };
+use mainstem_simulation::Dice;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -136,6 +137,14 @@ pub(crate) fn options() -> LogOptions {
         low_space_bytes: 0,
         journal_bytes: JOURNAL_BYTES,
         ..LogOptions::new(PathBuf::from("/log"))
+    }
+}
+
+pub(crate) fn any_overlap(dice: &mut Dice) -> SyncOverlap {
+    if dice.one_in(2) {
+        SyncOverlap::Always
+    } else {
+        SyncOverlap::Never
     }
 }
 

@@ -1,6 +1,9 @@
 //! An open file.
 
-use std::io::{self, IoSlice};
+use std::{
+    io::{self, IoSlice},
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use mainstem_env::File;
 
@@ -10,6 +13,9 @@ use super::{FaultKind, SimFs, State};
 pub(super) struct SimFile {
     fs: SimFs,
     inode: usize,
+    /// The failed syncs that this open file need not report. As on Linux, each open file reports a
+    /// failure once, whichever file's sync has met it.
+    known_failures: AtomicU64,
 }
 
 /// What a write will do.
@@ -22,7 +28,17 @@ struct Write {
 
 impl SimFile {
     pub(super) fn new(fs: SimFs, inode: usize) -> Self {
-        Self { fs, inode }
+        let failures = fs
+            .state
+            .lock()
+            .inodes
+            .get(&inode)
+            .map_or(0, |inode| inode.failed_syncs);
+        Self {
+            fs,
+            inode,
+            known_failures: AtomicU64::new(failures),
+        }
     }
 
     fn sync(&self, what: &str) -> io::Result<()> {
@@ -45,9 +61,16 @@ impl SimFile {
         if failed {
             counts.lock().count(FaultKind::SyncError);
             inode.sync_fails(dice);
+        } else {
+            inode.sync();
+        }
+
+        let known = self
+            .known_failures
+            .swap(inode.failed_syncs, Ordering::Relaxed);
+        if known < inode.failed_syncs {
             return Err(io::Error::other("injected"));
         }
-        inode.sync();
         Ok(())
     }
 }

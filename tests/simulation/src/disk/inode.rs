@@ -18,6 +18,8 @@ pub(super) struct Inode {
     /// Sectors that differ from the disk, as far as the page cache knows, each with the number of
     /// the write that made it so.
     dirty: BTreeMap<usize, u64>,
+    /// The number of syncs that have lost pages.
+    pub(super) failed_syncs: u64,
 }
 
 /// What of the unsynced sectors a power cut leaves.
@@ -87,6 +89,7 @@ impl Inode {
     /// A failed sync: some pages went to the medium, and all count as clean, so that later syncs
     /// pass them over until they are written again.
     pub(super) fn sync_fails(&mut self, dice: &mut Dice) {
+        self.failed_syncs += 1;
         for sector in std::mem::take(&mut self.dirty).into_keys() {
             let there = sector * SECTOR_BYTES < self.disk.len();
             if there && dice.one_in(4) {
@@ -192,7 +195,7 @@ impl Inode {
         Self {
             cache: content.clone(),
             disk: content,
-            dirty: BTreeMap::new(),
+            ..Self::default()
         }
     }
 }

@@ -56,7 +56,8 @@ impl Shard {
     pub(super) fn journal_made(&mut self, made: io::Result<RingFile>) {
         self.rounds.making = None;
         let shard = self.core.health.shard;
-        match made.and_then(|ring| Journal::start(&self.core.env, shard, ring)) {
+        let overlap = self.core.overlap.clone();
+        match made.and_then(|ring| Journal::start(&self.core.env, shard, ring, overlap)) {
             Ok(journal) => self.core.journal = Some(journal),
             Err(error) => {
                 self.rounds.make_after = self.core.now + JOURNAL_RETRY;
@@ -68,30 +69,39 @@ impl Shard {
         }
     }
 
-    /// Starts the next round if the journal is free. Cuts go first, and do not linger.
+    /// Starts the next round if the journal accepts one. Cuts go first, and do not linger.
     pub(super) fn start_journal_round(&mut self) {
         let core = &mut self.core;
         if !core.awaits_journal_round() {
             return;
         }
-        let may_start = core.linger.may_start(core.now);
+        let is_writing = core.journal.as_ref().is_some_and(Journal::is_writing);
+        let may_start = core.linger.may_start(core.now, is_writing);
 
+        // A cut waits for the records in flight, and no later record passes it.
+        if is_writing && !core.syncs.cuts.is_empty() {
+            return;
+        }
         if let Some(round) = self.cut_round() {
             return self.write_journal(round);
         }
-        if may_start && let Some(round) = self.append_round() {
+        if may_start && let Some(round) = self.append_round(is_writing) {
             self.write_journal(round);
         }
     }
 
     /// Returns the round that syncs the waiting appends and records the waiting notes, or a round
     /// that makes room for that record.
-    fn append_round(&mut self) -> Option<Round> {
+    fn append_round(&mut self, is_writing: bool) -> Option<Round> {
         if self.core.syncs.journal.is_empty() && self.core.syncs.notes.is_empty() {
             return None;
         }
 
         let (picked, payload_bytes) = self.pick_partitions();
+        // Notes alone are not synced, so they must not overlap.
+        if picked.is_empty() && is_writing {
+            return None;
+        }
         let notes = self.take_notes();
         if picked.is_empty() && notes.is_empty() {
             return None;
@@ -100,6 +110,11 @@ impl Shard {
         let journal = self.core.journal.as_mut()?;
         let sequence = journal.next_sequence();
         let Some(place) = journal.place(picked.len() + notes.len(), payload_bytes) else {
+            if is_writing {
+                // The records in flight may advance the trim point.
+                self.requeue(picked);
+                return None;
+            }
             return self.handle_full_ring(picked);
         };
 
@@ -134,18 +149,23 @@ impl Shard {
             return None;
         };
 
-        for slot in picked.into_iter().rev() {
-            if let Some(Some(writer)) = self.writers.get_mut(slot) {
-                writer.unpick();
-                self.core.syncs.journal.push_front(slot);
-            }
-        }
+        self.requeue(picked);
         Some(Round {
             jobs: Vec::new(),
             notes: Vec::new(),
             place,
             sync_notes: false,
         })
+    }
+
+    /// Returns the `picked` partitions to the front of the queue.
+    fn requeue(&mut self, picked: Vec<usize>) {
+        for slot in picked.into_iter().rev() {
+            if let Some(Some(writer)) = self.writers.get_mut(slot) {
+                writer.unpick();
+                self.core.syncs.journal.push_front(slot);
+            }
+        }
     }
 
     /// Returns the round that records the pending cuts, or a round that makes room for that record.
@@ -186,12 +206,14 @@ impl Shard {
         }
         if let Some(journal) = &mut self.core.journal {
             self.core.health.activity.journal.begin(1);
+            self.core.linger.round_began(self.core.now);
             journal.write(round, by, self.core.now);
         }
     }
 
     /// Chooses the thread that writes `round`. The shard writes if lone waiters follow each other:
-    /// the shard is then otherwise idle, and a hand-off would be a large part of the wait.
+    /// the shard is then otherwise idle, and a hand-off would be a large part of the wait. A shard
+    /// whose syncs overlap never writes, because it must be free to begin the next one.
     fn choose_write_thread(&mut self, round: &Round) -> WriteThread {
         let appends: usize = round.jobs.iter().map(|job| job.payload.len()).sum();
         let lone = appends == 1;
@@ -208,6 +230,7 @@ impl Shard {
             && self.rounds.quick
             && !has_unsynced_acks
             && !busy
+            && !core.overlap.is_enabled()
             && self.receiver.is_empty()
         {
             WriteThread::Shard
@@ -261,7 +284,6 @@ impl Shard {
         core.health.activity.journal.end();
         let took = core.now.saturating_sub(done.started);
         self.rounds.quick = took <= QUICK;
-        core.linger.round_over(done.started);
 
         core.metrics.journal_seconds.observe(took.as_secs_f64());
         core.metrics.journal_records.inc();
@@ -280,6 +302,11 @@ impl Shard {
             let path = journal.path().clone();
             let error = Arc::from(error.to_string());
             return self.fail(ShardFailure { path, error });
+        }
+
+        // A record counts only if every earlier one is durable.
+        if core.health.has_failed() {
+            return;
         }
 
         for reply in self.rounds.cutting.drain(..) {

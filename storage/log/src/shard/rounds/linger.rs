@@ -47,7 +47,7 @@ impl Linger {
 
     /// Returns the time at which the shard must call [`Linger::may_start`] again.
     pub(crate) fn deadline(&self) -> Option<Duration> {
-        self.until
+        self.until.filter(|_| self.waiting == Urgency::AllUnhurried)
     }
 
     /// Lets the following waits depend on the node's `load`.
@@ -64,17 +64,21 @@ impl Linger {
         });
     }
 
-    /// Records the end of the round that began at `started`.
-    pub(super) fn round_over(&mut self, started: Duration) {
-        self.until = self.is_worthwhile.then(|| started + self.period);
+    pub(super) fn round_began(&mut self, now: Duration) {
+        self.until = self.is_worthwhile.then(|| now + self.period);
     }
 
     /// Returns true if a round may start. The waiting appends then count as part of that round.
-    pub(super) fn may_start(&mut self, now: Duration) -> bool {
+    /// `is_writing` is true while an earlier round is in flight.
+    pub(super) fn may_start(&mut self, now: Duration, is_writing: bool) -> bool {
         if self.waiting == Urgency::AllUnhurried && self.until.is_some_and(|until| now < until) {
             return false;
         }
-        self.until = None;
+
+        // The period also holds for the appends that arrive during the rest of a sync.
+        if !is_writing {
+            self.until = None;
+        }
         self.waiting = Urgency::None;
         true
     }
@@ -93,19 +97,19 @@ mod tests {
     /// After a round that began at 100 ms, during which `acks` arrived.
     fn after_round(period: Duration, acks: &[Ack]) -> Linger {
         let mut linger = Linger::new(period);
-        assert!(linger.may_start(ms(100)));
+        assert!(linger.may_start(ms(100), false));
         acks.iter().for_each(|&ack| linger.arrived(ack));
-        linger.round_over(ms(100));
+        linger.round_began(ms(100));
         linger
     }
 
     #[test]
     fn unhurried_appends_that_arrive_during_a_sync_wait_for_the_period() {
         let mut linger = after_round(PERIOD, &[Ack::Unhurried; 2]);
-        assert!(!linger.may_start(ms(101)));
+        assert!(!linger.may_start(ms(101), false));
         assert_eq!(linger.deadline(), Some(ms(110)));
-        assert!(!linger.may_start(ms(109)));
-        assert!(linger.may_start(ms(110)));
+        assert!(!linger.may_start(ms(109), false));
+        assert!(linger.may_start(ms(110), false));
         assert_eq!(linger.deadline(), None);
     }
 
@@ -118,29 +122,43 @@ mod tests {
             (300, CpuLoad::Light),
         ] {
             linger.follow(load);
-            assert!(linger.may_start(ms(start)));
+            assert!(linger.may_start(ms(start), false));
             linger.arrived(Ack::Unhurried);
-            linger.round_over(ms(start));
-            assert_eq!(linger.may_start(ms(start + 1)), load == CpuLoad::Light);
+            linger.round_began(ms(start));
+            assert_eq!(
+                linger.may_start(ms(start + 1), false),
+                load == CpuLoad::Light
+            );
         }
     }
 
     #[test]
+    fn an_overlapping_round_waits_for_the_period_too() {
+        let mut linger = after_round(PERIOD, &[]);
+        assert!(linger.may_start(ms(101), true));
+        assert_eq!(linger.deadline(), None);
+
+        linger.arrived(Ack::Unhurried);
+        assert!(!linger.may_start(ms(102), true));
+        assert!(linger.may_start(ms(110), true));
+    }
+
+    #[test]
     fn any_other_append_ends_the_wait() {
-        assert!(after_round(PERIOD, &[Ack::Durable, Ack::Unhurried]).may_start(ms(101)));
+        assert!(after_round(PERIOD, &[Ack::Durable, Ack::Unhurried]).may_start(ms(101), false));
         let mut linger = after_round(PERIOD, &[Ack::Unhurried]);
-        assert!(!linger.may_start(ms(101)));
+        assert!(!linger.may_start(ms(101), false));
         linger.arrived(Ack::Durable);
-        assert!(linger.may_start(ms(102)));
+        assert!(linger.may_start(ms(102), false));
     }
 
     #[test]
     fn nothing_waits_under_light_load_on_a_slow_disk_or_without_a_period() {
         let mut linger = after_round(PERIOD, &[]);
-        assert!(linger.may_start(ms(101)));
+        assert!(linger.may_start(ms(101), false));
         linger.arrived(Ack::Unhurried);
-        assert!(linger.may_start(ms(102)));
-        assert!(after_round(PERIOD, &[Ack::Unhurried]).may_start(ms(115)));
-        assert!(after_round(Duration::ZERO, &[Ack::Unhurried]).may_start(ms(100)));
+        assert!(linger.may_start(ms(102), false));
+        assert!(after_round(PERIOD, &[Ack::Unhurried]).may_start(ms(115), false));
+        assert!(after_round(Duration::ZERO, &[Ack::Unhurried]).may_start(ms(100), false));
     }
 }

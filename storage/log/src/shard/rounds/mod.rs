@@ -1,6 +1,6 @@
 //! The three kinds of sync rounds of a shard: in the journal, in place, and in place to free
-//! journal space. The kinds run concurrently with each other and with the writes. Each kind has at
-//! most one round in flight.
+//! journal space. The kinds run concurrently with each other and with the writes. Only the
+//! journal may have more than one round in flight.
 
 mod interval;
 mod journal;
@@ -35,7 +35,7 @@ pub(super) struct Rounds {
     making: Option<oneshot::Receiver<io::Result<RingFile>>>,
     /// The earliest time for another attempt to create the journal.
     make_after: Duration,
-    /// The callers that wait for the journal record of a cut.
+    /// The callers that wait for the journal record of a cut, which is the oldest one in flight.
     pub(super) cutting: Vec<CutSender>,
     /// True if the last journal record held a single append.
     lone: bool,

@@ -20,7 +20,8 @@ use crate::{
     },
 };
 
-/// The state of a partition's sync. A partition has one sync at a time.
+/// The state of a partition's next sync. A partition may have several journal records in flight,
+/// but a sync in place overlaps with no other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Syncing {
     No,
@@ -28,7 +29,8 @@ pub(super) enum Syncing {
     Wanted(SyncKind),
     /// The partition was picked for the next journal record.
     Picked,
-    Running,
+    /// A sync in place is in flight.
+    InPlace,
 }
 
 /// All batches that were written since the last sync began.
@@ -58,6 +60,17 @@ impl Writer {
 
     pub(crate) fn is_in_place(&self) -> bool {
         self.active.as_ref().is_none_or(Active::is_in_place)
+    }
+
+    fn has_record_in_flight(&self) -> bool {
+        self.active
+            .as_ref()
+            .is_some_and(Active::has_record_in_flight)
+    }
+
+    /// Returns true if no sync is requested or in flight.
+    fn has_no_sync(&self) -> bool {
+        self.syncing == Syncing::No && !self.has_record_in_flight()
     }
 
     /// Retains the batches that were just written, if the journal may sync them. Must be called
@@ -120,6 +133,11 @@ impl Writer {
     }
 
     pub(super) fn want_sync(&mut self, core: &mut ShardCore) {
+        // The end of the record requests the next sync, unless that can be deferred by then.
+        if self.has_record_in_flight() && !core.overlap.is_enabled() {
+            return;
+        }
+
         match self.sync_kind(core) {
             SyncKind::InPlace => self.want_in_place(core),
             SyncKind::Journal if self.syncing == Syncing::No => {
@@ -131,8 +149,14 @@ impl Writer {
     }
 
     pub(crate) fn want_in_place(&mut self, core: &mut ShardCore) {
+        // The end of the last record in flight requests the sync again.
+        if self.has_record_in_flight() {
+            self.syncing = Syncing::No;
+            return;
+        }
+
         match self.syncing {
-            Syncing::Running | Syncing::Wanted(SyncKind::InPlace) => {}
+            Syncing::InPlace | Syncing::Wanted(SyncKind::InPlace) => {}
             Syncing::No | Syncing::Picked | Syncing::Wanted(SyncKind::Journal) => {
                 self.syncing = Syncing::Wanted(SyncKind::InPlace);
                 core.syncs.want(SyncKind::InPlace, self.slot);
@@ -173,7 +197,7 @@ impl Writer {
     pub(crate) fn interval_over(&mut self, core: &mut ShardCore) {
         self.interval_armed = false;
         if self.is_dirty() {
-            if self.syncing == Syncing::No {
+            if self.has_no_sync() {
                 // Nobody waits, and the journal would write the bytes a second time.
                 self.drop_journal_batches(core);
             }
@@ -188,7 +212,7 @@ impl Writer {
             .active
             .as_ref()
             .map_or(0, |active| active.position - active.synced_position);
-        self.syncing == Syncing::No && (1..ENTRY_PAYLOAD_BYTES_MAX as u64).contains(&bytes)
+        self.has_no_sync() && (1..ENTRY_PAYLOAD_BYTES_MAX as u64).contains(&bytes)
     }
 
     /// Like [`Writer::interval_over`], if several partitions can share a journal record.
@@ -237,7 +261,7 @@ impl Writer {
             .active
             .as_ref()
             .filter(|active| !active.is_in_place())?;
-        self.syncing = Syncing::Running;
+        self.syncing = Syncing::InPlace;
         self.journal_batches = Some(JournalBatches::new(active.position));
         Some(self.job(active))
     }
@@ -248,11 +272,20 @@ impl Writer {
         if self.syncing != Syncing::Wanted(SyncKind::Journal) {
             return None;
         }
-        if self.is_dirty() && self.may_use_journal(core) {
+
+        let bytes = self
+            .journal_batches
+            .as_ref()
+            .map_or(0, |retained| retained.bytes);
+        if bytes > 0 && self.may_use_journal(core) {
             self.syncing = Syncing::Picked;
-            return self.journal_batches.as_ref().map(|retained| retained.bytes);
+            return Some(bytes);
         }
+
         self.syncing = Syncing::No;
+        if self.has_record_in_flight() {
+            return None;
+        }
         if self.settings.flush == Flush::Always {
             self.schedule_sync(core);
         } else {
@@ -279,15 +312,17 @@ impl Writer {
         let active = self.active.as_mut()?;
         let retained = self.journal_batches.take()?;
         self.journal_batches = Some(JournalBatches::new(active.position));
-        self.syncing = Syncing::Running;
+        self.syncing = Syncing::No;
         core.journal_batch_bytes -= retained.bytes;
 
         // Replay must be able to find every acknowledged byte.
+        let covered = active.synced_position.max(active.journal_end);
         assert_eq!(
             (retained.from, retained.from + retained.bytes as u64),
-            (active.synced_position, active.position),
-            "journaled bytes must span from the synced position to the end of the segment"
+            (covered, active.position),
+            "journaled bytes must span from the end of the last sync to the end of the segment"
         );
+        active.journal_end = active.position;
 
         if active.journaled.is_none() {
             active.journaled = Some(sequence);
@@ -315,6 +350,11 @@ impl Writer {
     /// Returns a journal note with the position up to which the partition is durable.
     pub(crate) fn journal_note(&mut self) -> Option<Entry> {
         self.note_wanted = false;
+        // Replay would take a note below the payload of an earlier record for a cut.
+        if self.has_record_in_flight() {
+            return None;
+        }
+
         let active = self.active.as_ref()?;
         Some(Entry {
             partition: self.shared.id,
@@ -369,7 +409,6 @@ impl Writer {
         let Some(active) = active.filter(|active| active.segment.id == mark.segment) else {
             return;
         };
-        self.syncing = Syncing::No;
 
         let needs_note = match self.settings.flush {
             // A note costs a block in the journal, and only helps to detect the loss of these
@@ -381,6 +420,7 @@ impl Writer {
         };
 
         if kind == SyncKind::InPlace {
+            self.syncing = Syncing::No;
             active.in_place = mark.position;
         }
         let has_advanced = mark.position > active.synced_position;

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::support::{
-    batch_of, encoded, options, partition_id, read_batches, segment_spec, settings,
+    any_overlap, batch_of, encoded, options, partition_id, read_batches, segment_spec, settings,
 };
 
 /// Longer than anything takes.
@@ -85,6 +85,7 @@ impl Cluster {
         let options = LogOptions {
             tail_cache_bytes: [0, 4000, 1 << 20][dice.index(3)],
             journal_bytes,
+            sync_overlap: any_overlap(&mut dice),
             ..options()
         };
         let mut cluster = Self {
@@ -138,6 +139,7 @@ impl Cluster {
         let started = Log::start(process.env.clone(), self.options.clone(), &registry);
         let (log, mut events) = finish(&process, started).await.unwrap();
         log.allow_checkpoint_updates();
+        log.allow_overlapping_syncs();
         let held = |segment: &SegmentSpec| SegmentSpec {
             held: segment.base.0 >= first,
             ..*segment

@@ -126,7 +126,10 @@ impl Cluster {
         self.leader = leader;
         let mut digest = None;
         for at in 0..REPLICAS {
-            if self.dice.one_in(6) {
+            // A replica without an earlier segment keeps the producer state with the active one. If
+            // that is replaced while it is down, it must fetch the state again, as `renew` does.
+            let keeps_state = end == 0 || self.replicas[at].first < end;
+            if self.dice.one_in(6) && keeps_state {
                 // It learns of the seal when it comes back.
                 let fs = self.left_of(at);
                 let role = self.role_of(at);

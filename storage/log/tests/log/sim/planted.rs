@@ -10,7 +10,7 @@ use mainstem_log::planted::{Bug, plant};
 use parking_lot::Mutex;
 
 use super::world_of;
-use crate::{compaction, copies, replicas, transactions};
+use crate::{compaction, copies, journal, replicas, transactions};
 
 /// A bug that is not found in so many seeds is not found.
 const SEEDS_MAX: u64 = 1000;
@@ -51,6 +51,7 @@ fn history(bug: Bug, seed: u64) {
         | Bug::PointAboveCommitted => {
             replicas::history(seed);
         }
+        Bug::ReplayPastGap => journal::history(seed),
         Bug::StableEndAhead | Bug::MissingMarker => {
             transactions::history(seed);
         }

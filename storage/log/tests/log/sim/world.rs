@@ -15,7 +15,7 @@ use super::{
     node::{Content, Node, finish, read_from},
     writer::{KINDS, Kind, Verdict, Writer},
 };
-use crate::support::{assert_undamaged, options};
+use crate::support::{any_overlap, assert_undamaged, options};
 
 /// How often a start may fail because of the disk before it is left alone.
 const BAD_STARTS_MAX: u32 = 3;
@@ -64,6 +64,7 @@ impl Sim {
             tail_cache_bytes: caches[dice.index(caches.len())],
             shards: 1 + dice.index(2),
             journal_bytes: any_journal(&mut dice),
+            sync_overlap: any_overlap(&mut dice),
             // A segment is synced when its file is closed, so few open files leave little in the journal.
             open_files_max: if dice.one_in(2) { 2 } else { 64 },
             ..options()
@@ -194,6 +195,7 @@ impl Sim {
             self.incarnation += 1;
             self.options.shards = 1 + self.dice.index(3);
             self.options.journal_bytes = any_journal(&mut self.dice);
+            self.options.sync_overlap = any_overlap(&mut self.dice);
             let quiet = bad_starts >= BAD_STARTS_MAX;
             if quiet || self.dice.one_in(2) {
                 self.fs.set_chances(self.nuisance(), self.dice.fork());
