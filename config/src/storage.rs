@@ -44,8 +44,7 @@ section! {
         /// Milliseconds between the starts of a journal's syncs while only publishes of MQTT clients
         /// wait that send at most ten a second. On a fast disk this saves syncs and CPU under a fleet
         /// of devices, and delays their acknowledgements by up to that time and 1 ms; 0 never waits.
-        /// Unless the key is set, only a node that is short of CPU waits.
-        "mainstem.journal.linger.ms" => journal_linger_ms: u64 = 1, Long, ints(0, 1000);
+        "mainstem.journal.linger.ms" => journal_linger_ms: u64 = 0, Long, ints(0, 1000);
         /// Bytes of log between entries of a segment's index, for all topics.
         "log.index.interval.bytes" => index_interval_bytes: u32 = 4096, Int, int_from(1024);
         /// Milliseconds between checks for segments that retention can delete.

@@ -79,7 +79,6 @@ fn log_options(deps: &NodeDeps) -> LogOptions {
     let config = &deps.config;
     let storage = &config.storage;
     let cores = mainstem_env::core_count().get();
-    let is_unset = |key| config.configured_value_of(key).is_none();
 
     LogOptions {
         shards: if storage.shards == 0 {
@@ -93,9 +92,8 @@ fn log_options(deps: &NodeDeps) -> LogOptions {
         journal_total_bytes_max: storage.journal_total_bytes_max,
         sync_overlap: SyncOverlap::IfFaster,
         journal_linger: Duration::from_millis(storage.journal_linger_ms),
-        journal_linger_follows_load: is_unset("mainstem.journal.linger.ms"),
         forwarded_linger: Duration::from_millis(config.mqtt.linger_ms),
-        forwarded_linger_follows_load: is_unset("mqtt.linger.ms"),
+        forwarded_linger_follows_load: config.configured_value_of("mqtt.linger.ms").is_none(),
         index_interval_bytes: storage.index_interval_bytes,
         low_space_bytes: storage.low_space_bytes,
         producer_expiry: Duration::from_millis(

@@ -28,11 +28,10 @@ pub struct LogOptions {
     pub sync_overlap: SyncOverlap,
     /// The interval between journal syncs while only [`crate::Ack::Unhurried`] appends wait.
     pub journal_linger: Duration,
-    /// True if `journal_linger` applies only while the node is [busy](mainstem_env::Env::cpu_load).
-    pub journal_linger_follows_load: bool,
     /// The interval between writes that hold only [`crate::Ack::Deferrable`] appends.
     pub forwarded_linger: Duration,
-    /// True if `forwarded_linger` applies only while the node is busy, and such appends are frequent.
+    /// True if `forwarded_linger` applies only while the node is [busy](mainstem_env::Env::cpu_load), and
+    /// such appends are frequent.
     pub forwarded_linger_follows_load: bool,
     /// The bytes of a segment per index entry.
     pub index_interval_bytes: u32,
@@ -87,8 +86,7 @@ impl LogOptions {
             journal_bytes: 64 << 20,
             journal_total_bytes_max: 256 << 20,
             sync_overlap: SyncOverlap::Never,
-            journal_linger: Duration::from_millis(1),
-            journal_linger_follows_load: false,
+            journal_linger: Duration::ZERO,
             forwarded_linger: Duration::ZERO,
             forwarded_linger_follows_load: false,
             index_interval_bytes: 4096,

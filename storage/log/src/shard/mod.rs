@@ -378,19 +378,11 @@ impl Shard {
         Some(replicas)
     }
 
-    /// Passes the node's load to the waits that follow it, if any of `messages` could wait.
+    /// Passes the node's load to a deferral that follows it, if any of `messages` could wait.
     fn follow_load(&mut self, messages: &[Message]) {
         let mut acks = messages.iter().filter_map(Message::ack);
-        if !acks.any(Ack::is_unhurried) {
-            return;
-        }
-
-        let load = self.core.env.cpu_load();
-        if self.core.options.journal_linger_follows_load {
-            self.core.linger.follow(load);
-        }
-        if self.core.options.forwarded_linger_follows_load {
-            self.deferral.follow(load);
+        if self.core.options.forwarded_linger_follows_load && acks.any(Ack::is_unhurried) {
+            self.deferral.follow(self.core.env.cpu_load());
         }
     }
 

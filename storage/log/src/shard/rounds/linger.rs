@@ -4,12 +4,8 @@
 //! arrive during a sync, the next sync starts one period after that sync began, provided that all
 //! these appends are [`Ack::Unhurried`]. Any other append ends the wait, because that append's
 //! client may send nothing more before the acknowledgement.
-//!
-//! A linger that follows the load does not wait while the node has CPU to spare.
 
 use std::time::Duration;
-
-use mainstem_env::CpuLoad;
 
 use crate::partition::append::Ack;
 
@@ -17,8 +13,6 @@ use crate::partition::append::Ack;
 #[derive(Debug)]
 pub(crate) struct Linger {
     period: Duration,
-    /// False while the node has CPU to spare, if the linger follows the load.
-    is_worthwhile: bool,
     /// The end of the current wait.
     until: Option<Duration>,
     /// The appends that have arrived since the last round started.
@@ -39,7 +33,6 @@ impl Linger {
     pub(crate) fn new(period: Duration) -> Self {
         Self {
             period,
-            is_worthwhile: true,
             until: None,
             waiting: Urgency::None,
         }
@@ -48,11 +41,6 @@ impl Linger {
     /// Returns the time at which the shard must call [`Linger::may_start`] again.
     pub(crate) fn deadline(&self) -> Option<Duration> {
         self.until.filter(|_| self.waiting == Urgency::AllUnhurried)
-    }
-
-    /// Lets the following waits depend on the node's `load`.
-    pub(crate) fn follow(&mut self, load: CpuLoad) {
-        self.is_worthwhile = load > CpuLoad::Light;
     }
 
     /// Records that an append has begun to wait for a sync.
@@ -65,7 +53,7 @@ impl Linger {
     }
 
     pub(super) fn round_began(&mut self, now: Duration) {
-        self.until = self.is_worthwhile.then(|| now + self.period);
+        self.until = Some(now + self.period);
     }
 
     /// Returns true if a round may start. The waiting appends then count as part of that round.
@@ -111,25 +99,6 @@ mod tests {
         assert!(!linger.may_start(ms(109), false));
         assert!(linger.may_start(ms(110), false));
         assert_eq!(linger.deadline(), None);
-    }
-
-    #[test]
-    fn a_linger_that_follows_the_load_waits_only_on_a_busy_node() {
-        let mut linger = Linger::new(PERIOD);
-        for (start, load) in [
-            (100, CpuLoad::Light),
-            (200, CpuLoad::Busy),
-            (300, CpuLoad::Light),
-        ] {
-            linger.follow(load);
-            assert!(linger.may_start(ms(start), false));
-            linger.arrived(Ack::Unhurried);
-            linger.round_began(ms(start));
-            assert_eq!(
-                linger.may_start(ms(start + 1), false),
-                load == CpuLoad::Light
-            );
-        }
     }
 
     #[test]
