@@ -128,6 +128,8 @@ pub(crate) struct Shard {
     core: ShardCore,
     writers: Vec<Option<Box<Writer>>>,
     free: Vec<usize>,
+    /// The number of writers that were ever opened.
+    opened: u64,
     receiver: mpsc::Receiver<Message>,
     hw_updates: Arc<HighWatermarkUpdates>,
     /// The slots of the writers with staged appends.
@@ -284,6 +286,7 @@ impl Shard {
             core,
             writers: Vec::new(),
             free: Vec::new(),
+            opened: 0,
             receiver,
             hw_updates,
             touched: Vec::new(),
@@ -548,7 +551,8 @@ impl Shard {
             active.position - active.saved_position
         });
         self.core.points.track(slot, unsaved);
-        let writer = Writer::new(shared, slot, settings, role, active);
+        self.opened += 1;
+        let writer = Writer::new(shared, slot, self.opened, settings, role, active);
         if let Some(place) = self.writers.get_mut(slot) {
             *place = Some(Box::new(writer));
         }

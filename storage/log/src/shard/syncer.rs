@@ -31,6 +31,9 @@ const SYNC_CONCURRENCY: usize = 4;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SyncMark {
     pub(crate) slot: usize,
+    /// The number of the writer that has asked. A partition that is removed and opened again may
+    /// have the same slot and segment id, but a new file.
+    pub(crate) writer: u64,
     pub(crate) segment: SegmentId,
     /// The point as an offset. `position` is the same point in the file.
     pub(crate) upto: Offset,

@@ -542,3 +542,31 @@ fn subscribers_are_woken_when_there_is_more_to_read_and_not_before() {
         assert!(ticket.await.is_ok());
     });
 }
+
+#[test]
+fn sync_of_a_removed_partition_does_not_count_for_its_next_opening() {
+    run(async {
+        let syncs = Held::syncs();
+        let mut env = inline_env(Arc::new(SimFs::new()));
+        env.tasks = Arc::new(syncs.clone());
+        let registry = prometheus::Registry::new();
+        let (log, _events) = Log::start(env, in_place(), &registry).await.unwrap();
+        let removed = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let _ticket = removed.append(append(batch(&["a", "b"]))).await.unwrap();
+        while syncs.count() == 0 {
+            tokio::task::yield_now().await;
+        }
+
+        log.remove_partition(removed.id()).await.unwrap();
+        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        assert_eq!(syncs.let_go(), 1);
+
+        // The shard takes the finished sync before this append.
+        let written = Append::Batch {
+            batch: batch(&["c"]),
+            ack: Ack::Written,
+        };
+        partition.append(written).await.unwrap().await.unwrap();
+        assert_eq!(partition.ends().synced_end, Offset(0));
+    });
+}

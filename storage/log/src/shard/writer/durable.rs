@@ -229,9 +229,10 @@ impl Writer {
 
     // === jobs ===
 
-    fn mark(slot: usize, active: &Active) -> SyncMark {
+    fn mark(&self, active: &Active) -> SyncMark {
         SyncMark {
-            slot,
+            slot: self.slot,
+            writer: self.number,
             segment: active.segment.id,
             upto: active.next,
             position: active.position,
@@ -243,7 +244,7 @@ impl Writer {
         // only take memory that other partitions need.
         let is_follower = self.role == Role::Follower;
         SyncJob {
-            mark: Self::mark(self.slot, active),
+            mark: self.mark(active),
             let_go_from: is_follower.then_some(active.in_place),
             segment: active.segment.clone(),
             file: active.file.clone(),
@@ -332,8 +333,9 @@ impl Writer {
         }
 
         let length = u32::try_from(retained.bytes).expect("bounded by the maximum journal payload");
+        let active = self.active.as_ref()?;
         Some(JournalJob {
-            mark: Self::mark(self.slot, active),
+            mark: self.mark(active),
             entry: Entry {
                 partition: self.shared.id,
                 segment: active.segment.id,
@@ -378,6 +380,10 @@ impl Writer {
     }
 
     pub(crate) fn trimmed(&mut self, core: &mut ShardCore, mark: &SyncMark) {
+        if mark.writer != self.number {
+            return;
+        }
+
         let active = self
             .active
             .as_mut()
@@ -405,6 +411,9 @@ impl Writer {
     /// Handles a successful sync of this partition.
     pub(crate) fn synced(&mut self, core: &mut ShardCore, mark: &SyncMark, kind: SyncKind) {
         // The slot may belong to another partition by this time.
+        if mark.writer != self.number {
+            return;
+        }
         let active = self.active.as_mut();
         let Some(active) = active.filter(|active| active.segment.id == mark.segment) else {
             return;

@@ -72,6 +72,8 @@ const SCRATCH_BYTES_MAX: usize = 16 << 10;
 pub(crate) struct Writer {
     pub(crate) shared: Arc<SharedPartition>,
     slot: usize,
+    /// Distinguishes the writer from earlier ones in its slot.
+    number: u64,
     settings: PartitionSettings,
     role: Role,
     /// The active segment. Without one, the gate is closed.
@@ -214,6 +216,7 @@ impl Writer {
     pub(crate) fn new(
         shared: Arc<SharedPartition>,
         slot: usize,
+        number: u64,
         settings: PartitionSettings,
         role: Role,
         active: Option<Active>,
@@ -226,6 +229,7 @@ impl Writer {
         let mut writer = Self {
             shared,
             slot,
+            number,
             settings,
             role,
             active,
