@@ -1,7 +1,7 @@
 """A reading keeps its time although its box loses power or is paused, or else says how uncertain that time is."""
 
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -9,9 +9,10 @@ from harness.api import Api
 from harness.bad_line import BadLine
 from harness.command_line import CommandLine
 from harness.mqtt_link import device, publish_all, stored, wait_drained, wait_link
+from harness.packet_client import CONNACK, PacketConnection, connect_packet
 from harness.wait import let_pass
 from harness.wrong_clock import WrongClock
-from links.test_links_times import add_link, create, now_ms
+from links.test_links_times import add_link, create, now_ms, user_property
 from upgrades.test_upgrade import consume
 
 UNCERTAINTY = "mainstem-time-uncertainty"
@@ -220,3 +221,16 @@ def test_a_pause_during_an_outage_makes_its_readings_uncertain(broker, linked):
     box.check(broker, uncertain=[0, 1])
     box.read()
     box.check(broker, uncertain=[0, 1])
+
+
+def test_the_remote_asks_back_before_it_answers_a_links_question(broker):
+    """The answer may show the link a pause. The remote must know of it before the next stamps, or it counts twice."""
+    reading = f"1000 {now_ms()} {now_ms()}"
+    handshake = user_property("mainstem-link", "1") + user_property("mainstem-clock", reading)
+    with closing(PacketConnection((broker.host, broker.mqtt_port), 5)) as link:
+        link.send(connect_packet("asking-site", 5, True, properties=handshake))
+        assert link.expect(CONNACK)[1] == 0
+
+        link.publish("$link/clock", f"ask {reading}".encode(), qos=0)
+        assert link.message().payload.startswith(b"ask ")
+        assert link.message().payload.startswith(b"answer ")

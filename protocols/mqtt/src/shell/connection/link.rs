@@ -140,8 +140,18 @@ impl Shell<'_> {
     fn take_clock(&mut self, message: ClockMessage) {
         let env = &self.context.env;
         match (message, &mut self.link) {
-            (ClockMessage::Ask(_), _) => {
-                self.send_clock(ClockMessage::Answer(ClockReading::now(env)));
+            (ClockMessage::Ask(_), link) => {
+                let clock = ClockReading::now(env);
+
+                // The reading may show the link that it was paused, which its next stamps then
+                // include. Its answer must precede those stamps, or the pause would count twice.
+                if let Some(link) = link {
+                    link.transit.want_clock();
+                    if link.transit.take_question(env.uptime()) {
+                        self.send_clock(ClockMessage::Ask(clock));
+                    }
+                }
+                self.send_clock(ClockMessage::Answer(clock));
             }
             (ClockMessage::Answer(clock), Some(link)) => {
                 link.transit.answered(clock, env.uptime());
