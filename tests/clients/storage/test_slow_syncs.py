@@ -69,6 +69,10 @@ def test_slow_syncs_in_the_background_are_not_mentioned(make_cluster, end_cluste
     end_cluster(cluster)
 
 
+def count_overlapping_starts(cluster):
+    return sum(node.log_path.read_text().count("journal syncs will overlap") for node in cluster.nodes.values())
+
+
 @pytest.mark.long
 @pytest.mark.default_timers
 @pytest.mark.timeout(600)
@@ -79,6 +83,7 @@ def test_nothing_acknowledged_is_lost_when_the_power_fails_under_overlapping_syn
     drill = ClusterDrill(cluster)
     try:
         for _ in range(POWER_CUTS):
+            overlapping = count_overlapping_starts(cluster)
             cluster.cut_power(cluster.nodes.values())
             cluster.heal()
             drill.wait_whole()
@@ -88,7 +93,6 @@ def test_nothing_acknowledged_is_lost_when_the_power_fails_under_overlapping_syn
         drill.close()
 
     # A start on a busy machine may decide against the overlap.
-    starts = sum(node.log_path.read_text().count("journal syncs will overlap") for node in cluster.nodes.values())
-    print(f"{starts} starts have chosen the overlap")
-    assert starts > 0
+    print(f"{overlapping} cuts have met a node whose syncs overlap")
+    assert overlapping > 0
     end_cluster(cluster)
