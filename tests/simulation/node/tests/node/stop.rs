@@ -332,6 +332,11 @@ fn stop_on_a_stalled_disk_ends_at_its_deadline_and_records_no_clean_stop() {
         let incarnation = || disk.read(Path::new("/data/life.json"), 1 << 16).unwrap();
         let before = incarnation();
         site.nodes.set_disk_latency(ONE, Duration::from_secs(60));
+        // The simulated disk delays a thread only after its first write.
+        let unread = format!("{COMMANDS}/nobody");
+        let sent = site.devices[0].publish((&unread, 1, 1), "stall", false);
+        sent.await.unwrap();
+        site.clock.sleep(Duration::from_millis(100)).await;
 
         let began = site.clock.now();
         let (stopped, left) = Site::with_warning(&site.clock, Box::pin(site.node.stop())).await;
