@@ -112,7 +112,7 @@ impl TopicChanges {
                 changes.borrow_and_update();
                 // A new topic is in the metadata before the partitions are open. While this lock is
                 // held, the partitions of every topic in the image are open.
-                let topics_stand_still = watcher.core.topics_change.lock().await;
+                let topics_stand_still = watcher.core.topic_admin.change_lock.lock().await;
                 // Take the awaited topics before the image, so that the image has all of them.
                 let awaited = is_again.then(|| watcher.core.take_awaited_topics());
                 let image = watcher.core.image();

@@ -41,7 +41,7 @@ use crate::{
     routing::Routing,
     schemas::SchemaCache,
     tier::{Tier, Tiering},
-    topics::{OwnsChangeLock, TopicAdmin, configs::ConfigAdmin},
+    topics::{TopicAdmin, configs::ConfigAdmin},
 };
 pub use crate::{
     partition::{changes::PartitionChanges, leading::leads_since, sizes::StoredSizes},
@@ -107,16 +107,13 @@ pub struct Core {
     pub stop: CancellationToken,
     /// The partitions that this node leads and holds.
     pub replication: Replication,
-    /// Held while the set of topics and partitions changes, so that metadata and open partitions
-    /// change together.
-    pub topics_change: Mutex<()>,
     /// The base of the parts, which holds clones of the public handles above.
     pub(crate) node: Arc<LocalNode>,
     pub(crate) authorization: Authorization,
     pub(crate) partitions: Arc<Partitions>,
     cluster_admin: Arc<ClusterAdmin>,
     config_admin: Arc<ConfigAdmin>,
-    topic_admin: Arc<TopicAdmin>,
+    pub topic_admin: Arc<TopicAdmin>,
     pub(crate) tiering: Arc<Tiering>,
     pub(crate) maintenance: Arc<Maintenance>,
     pub(crate) routing: Arc<Routing>,
@@ -210,6 +207,7 @@ impl Core {
             partitions: partitions.clone(),
             config_admin: config_admin.clone(),
             cluster_admin: cluster_admin.clone(),
+            change_lock: Mutex::new(()),
         };
 
         let tiering = Arc::new(Tiering::new(node.clone(), partitions.clone(), tier));
@@ -247,7 +245,6 @@ impl Core {
             tasks: node.tasks.clone(),
             stop: node.stop.clone(),
             replication: node.replication.clone(),
-            topics_change: Mutex::new(()),
             authorization: Authorization::new(node.clone()),
             node,
             partitions,
@@ -370,11 +367,5 @@ impl Core {
         }
         self.announce_stop().await;
         self.replication.close(CLOSE_LIMIT).await;
-    }
-}
-
-impl OwnsChangeLock for Core {
-    fn topics_change(&self) -> &Mutex<()> {
-        &self.topics_change
     }
 }

@@ -8,7 +8,6 @@ use std::{ops::Range, sync::Arc};
 
 use mainstem_metadata::Topic;
 use mainstem_record::{PartitionId, PartitionIndex, TopicId};
-use tokio::sync::Mutex;
 
 use super::{TopicAdmin, TopicError};
 use crate::error_code::ErrorCode;
@@ -16,15 +15,6 @@ use crate::error_code::ErrorCode;
 /// The maximum number of changes in one batch. Other requests, and MQTT subscriptions to new
 /// topics, wait for a batch.
 const BATCH_CHANGES_MAX: usize = 8;
-
-/// The owner of the lock that is held while a batch is applied. The lock is a released public field
-/// of `Core`, so [`TopicAdmin`] cannot own the lock, and each caller passes the owner in.
-pub(crate) trait OwnsChangeLock: Send + Sync {
-    fn topics_change(&self) -> &Mutex<()>;
-}
-
-/// A handle that keeps the lock alive for a batch that outlives its caller.
-pub(crate) type ChangeLock = Arc<dyn OwnsChangeLock>;
 
 /// A topic change that the metadata has committed.
 pub(super) struct Committed {
@@ -64,7 +54,6 @@ impl TopicAdmin {
     /// are gone from this node.
     pub(super) async fn change_topics<F>(
         self: &Arc<Self>,
-        lock: ChangeLock,
         changes: Vec<Result<F, TopicError>>,
     ) -> Vec<Changed>
     where
@@ -79,9 +68,8 @@ impl TopicAdmin {
                 continue;
             }
             let admin = self.clone();
-            let lock = lock.clone();
             let count = batch.len();
-            let apply = async move { Ok(admin.apply_batch(lock.topics_change(), batch).await) };
+            let apply = async move { Ok(admin.apply_batch(batch).await) };
             match self.node.to_the_end("change topics", apply).await {
                 Ok(applied) => results.extend(applied),
                 Err(error) => results.extend(vec![Err(error); count]),
@@ -93,15 +81,11 @@ impl TopicAdmin {
         results
     }
 
-    async fn apply_batch<F>(
-        &self,
-        lock: &Mutex<()>,
-        batch: Vec<Result<F, TopicError>>,
-    ) -> Vec<Changed>
+    async fn apply_batch<F>(&self, batch: Vec<Result<F, TopicError>>) -> Vec<Changed>
     where
         F: Future<Output = Result<Committed, TopicError>>,
     {
-        let _guard = lock.lock().await;
+        let _guard = self.change_lock.lock().await;
         let mut results = Vec::with_capacity(batch.len());
         let mut partitions = Vec::new();
         // Without a metadata leader, each further proposal would wait for its own timeout.

@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::{
     TopicAdmin, TopicError, TopicRef,
-    changes::{ChangeLock, Committed, partition_ids},
+    changes::{Committed, partition_ids},
     configs::tier::REMOTE_STORAGE,
     limits,
 };
@@ -332,7 +332,6 @@ impl TopicAdmin {
     /// Returns the topic with the name of `new`, and creates the topic if necessary.
     pub(crate) fn ensure_topic(
         self: &Arc<Self>,
-        lock: ChangeLock,
         new: NewTopic,
     ) -> BoxFuture<'_, Result<Arc<Topic>, TopicError>> {
         Box::pin(async move {
@@ -344,7 +343,7 @@ impl TopicAdmin {
             }
             let admin = self.clone();
             let create = async move { admin.commit_topic_if_absent(new).await };
-            let result = self.change_topics(lock, vec![Ok(create)]).await.pop();
+            let result = self.change_topics(vec![Ok(create)]).await.pop();
             result.unwrap_or_else(|| Err(ErrorCode::UnknownServerError.into()))
         })
     }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use mainstem_record::BrokerId;
 
 use super::{
-    MutationQuota, Replicas, TopicAdmin, TopicError, TopicRef, changes::ChangeLock, check_assigned,
-    create::Growth, limits,
+    MutationQuota, Replicas, TopicAdmin, TopicError, TopicRef, check_assigned, create::Growth,
+    limits,
 };
 use crate::{
     error_code::ErrorCode,
@@ -36,7 +36,6 @@ impl TopicAdmin {
     /// Grows each topic independently, for as long as `quota` allows. A topic never shrinks.
     pub(crate) async fn create_partitions(
         self: &Arc<Self>,
-        lock: ChangeLock,
         requests: Vec<Checked<op::Alter, NewPartitionsRequest>>,
         validate_only: bool,
         quota: &dyn MutationQuota,
@@ -67,7 +66,7 @@ impl TopicAdmin {
             async move { admin.commit_growth(growth).await }
         };
         let changes = checked.map(|growth| growth.map(grow)).collect();
-        let results = self.change_topics(lock, changes).await;
+        let results = self.change_topics(changes).await;
         results.into_iter().map(|topic| topic.map(drop)).collect()
     }
 

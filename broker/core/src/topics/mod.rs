@@ -18,11 +18,11 @@ use std::{
 
 use mainstem_metadata::{ApplyError, ConfigLayers, Image, ProposeError, Topic, TopicOrigin};
 use mainstem_record::{BrokerId, PartitionIndex, TopicId};
+use tokio::sync::Mutex;
 use uuid::Uuid;
 
-use self::changes::ChangeLock;
 pub(crate) use self::{
-    changes::{OwnsChangeLock, partition_ids},
+    changes::partition_ids,
     create::{MIN_INSYNC_USUAL, REPLICAS_USUAL, usual_min_insync},
     restore::OFFSET_GAP,
 };
@@ -45,11 +45,14 @@ use crate::{
 };
 
 /// Validates and carries out the creation, growth, restore and deletion of topics.
-pub(crate) struct TopicAdmin {
+pub struct TopicAdmin {
     pub(crate) node: Arc<LocalNode>,
     pub(crate) partitions: Arc<Partitions>,
     pub(crate) config_admin: Arc<ConfigAdmin>,
     pub(crate) cluster_admin: Arc<ClusterAdmin>,
+    /// Held while the set of topics and partitions changes, so that metadata and open partitions
+    /// change together.
+    pub change_lock: Mutex<()>,
 }
 
 /// A request's reference to a topic.
@@ -177,7 +180,6 @@ impl TopicAdmin {
     /// denial's error.
     pub(crate) async fn create_topics(
         self: &Arc<Self>,
-        lock: ChangeLock,
         requests: Vec<Checked<op::CreateTopic, NewTopicRequest>>,
         validate_only: bool,
         quota: &dyn MutationQuota,
@@ -219,7 +221,7 @@ impl TopicAdmin {
             }
         };
         let changes = checked.map(|new| new.map(create)).collect();
-        let results = self.change_topics(lock, changes).await;
+        let results = self.change_topics(changes).await;
         results
             .into_iter()
             .map(|topic| Ok(self.created(&*topic?)))
@@ -327,7 +329,6 @@ impl TopicAdmin {
     /// Creates the topics whose metadata a client has requested (`auto.create.topics.enable`).
     pub(crate) async fn auto_create_topics(
         self: &Arc<Self>,
-        lock: ChangeLock,
         names: Vec<Checked<op::CreateTopic, &str>>,
     ) -> Vec<Result<Arc<Topic>, TopicError>> {
         let create = |new: NewTopic| {
@@ -342,7 +343,7 @@ impl TopicAdmin {
             .into_iter()
             .map(|name| self.check_auto_creation(name?.get()).map(create))
             .collect();
-        self.change_topics(lock, changes).await
+        self.change_topics(changes).await
     }
 
     fn check_auto_creation(&self, name: &str) -> Result<NewTopic, TopicError> {
@@ -367,7 +368,6 @@ impl TopicAdmin {
     /// that the caller has already rejected yields that rejection.
     pub(crate) async fn delete_topics(
         self: &Arc<Self>,
-        lock: ChangeLock,
         topics: Vec<Result<Permit<op::DeleteTopic, TopicRef<'_>>, TopicError>>,
         quota: &dyn MutationQuota,
     ) -> Vec<Result<Arc<Topic>, TopicError>> {
@@ -382,7 +382,7 @@ impl TopicAdmin {
                 Ok(async move { admin.commit_deletion(id).await })
             }));
         }
-        self.change_topics(lock, changes).await
+        self.change_topics(changes).await
     }
 
     fn check_deletion(&self, topic: &TopicRef<'_>) -> Result<Arc<Topic>, TopicError> {

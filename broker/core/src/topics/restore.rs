@@ -11,7 +11,7 @@ use mainstem_record::{LeaderEpoch, Offset};
 
 use super::{
     Replicas, TopicAdmin, TopicError, TopicRef,
-    changes::{ChangeLock, Changed, Committed},
+    changes::{Changed, Committed},
     create::{PLACEMENTS_MAX, is_outdated, usual_min_insync},
 };
 use crate::{error_code::ErrorCode, partition::policies::flush_of};
@@ -130,14 +130,13 @@ impl TopicAdmin {
     /// same id exists.
     pub(crate) fn restore_topic(
         self: &Arc<Self>,
-        lock: ChangeLock,
         topic: RestoredTopic,
         histories: Vec<History>,
     ) -> BoxFuture<'_, Changed> {
         Box::pin(async move {
             let admin = self.clone();
             let restore = async move { admin.commit_restored(topic, histories).await };
-            let result = self.change_topics(lock, vec![Ok(restore)]).await.pop();
+            let result = self.change_topics(vec![Ok(restore)]).await.pop();
             result.unwrap_or_else(|| Err(ErrorCode::UnknownServerError.into()))
         })
     }

@@ -90,6 +90,6 @@ impl Router {
 
     /// Waits until the topics that this node is creating accept appends.
     pub(super) async fn until_opened(&self) {
-        drop(self.core.topics_change.lock().await);
+        drop(self.core.topic_admin.change_lock.lock().await);
     }
 }

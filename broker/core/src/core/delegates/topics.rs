@@ -19,7 +19,7 @@ impl Core {
         self: &Arc<Self>,
         new: NewTopic,
     ) -> BoxFuture<'_, Result<Arc<Topic>, TopicError>> {
-        self.topic_admin.ensure_topic(self.clone(), new)
+        self.topic_admin.ensure_topic(new)
     }
 
     /// Grows each topic independently, for as long as `quota` allows.
@@ -30,7 +30,7 @@ impl Core {
         quota: &dyn MutationQuota,
     ) -> Vec<Result<(), TopicError>> {
         self.topic_admin
-            .create_partitions(self.clone(), requests, validate_only, quota)
+            .create_partitions(requests, validate_only, quota)
             .await
     }
 
@@ -52,7 +52,7 @@ impl Core {
         quota: &dyn MutationQuota,
     ) -> Vec<Result<CreatedTopic, TopicError>> {
         self.topic_admin
-            .create_topics(self.clone(), requests, validate_only, quota)
+            .create_topics(requests, validate_only, quota)
             .await
     }
 
@@ -61,9 +61,7 @@ impl Core {
         self: &Arc<Self>,
         names: Vec<Checked<op::CreateTopic, &str>>,
     ) -> Vec<Result<Arc<Topic>, TopicError>> {
-        self.topic_admin
-            .auto_create_topics(self.clone(), names)
-            .await
+        self.topic_admin.auto_create_topics(names).await
     }
 
     /// Deletes each topic and all records independently, for as long as `quota` allows.
@@ -72,9 +70,7 @@ impl Core {
         topics: Vec<Result<Permit<op::DeleteTopic, TopicRef<'_>>, TopicError>>,
         quota: &dyn MutationQuota,
     ) -> Vec<Result<Arc<Topic>, TopicError>> {
-        self.topic_admin
-            .delete_topics(self.clone(), topics, quota)
-            .await
+        self.topic_admin.delete_topics(topics, quota).await
     }
 
     /// Creates `topic` with a partition for each of `histories`.
@@ -83,7 +79,6 @@ impl Core {
         topic: RestoredTopic,
         histories: Vec<History>,
     ) -> BoxFuture<'_, Result<Arc<Topic>, TopicError>> {
-        self.topic_admin
-            .restore_topic(self.clone(), topic, histories)
+        self.topic_admin.restore_topic(topic, histories)
     }
 }
