@@ -172,12 +172,7 @@ impl Schema {
     }
 
     /// Decodes a framed payload, whatever its id. The prefix selects the Protobuf message.
-    pub fn decode_framed(&self, framed: &[u8]) -> Result<Value, PayloadError> {
-        self.decode_framed_as(framed, Form::Shown)
-    }
-
-    /// Like [`Self::decode_framed`], in any form.
-    pub fn decode_framed_as(&self, framed: &[u8], form: Form) -> Result<Value, PayloadError> {
+    pub fn decode_framed(&self, framed: &[u8], form: Form) -> Result<Value, PayloadError> {
         let mut indexes = Vec::new();
         let bare = frame::strip(self.format(), framed, |index| indexes.push(index))
             .ok_or_else(|| PayloadError::new("the prefix is malformed"))?;

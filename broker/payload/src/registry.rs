@@ -117,6 +117,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::Form;
 
     fn source(format: Format, files: &[(&str, &str)]) -> Source {
         let files = files.iter().map(|(name, text)| SourceFile {
@@ -249,7 +250,7 @@ mod tests {
         assert!(schema.is_behind_map() && !compile(file, None).is_behind_map());
         let decode = |index: u8| {
             schema
-                .decode_framed(&[0, 0, 0, 0, 1, 4, 0, 2 * index, 8, 7])
+                .decode_framed(&[0, 0, 0, 0, 1, 4, 0, 2 * index, 8, 7], Form::Shown)
                 .unwrap()
         };
         assert_eq!(

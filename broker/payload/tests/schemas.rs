@@ -2,7 +2,7 @@
 //! other codecs.
 
 use mainstem_payload::{
-    Fit, Format, Schema, Source, SourceFile, decode_by_numbers, framed_id, prefix_len,
+    Fit, Form, Format, Schema, Source, SourceFile, decode_by_numbers, framed_id, prefix_len,
     wire::{self, Wire},
 };
 use serde_json::{Value, json};
@@ -93,7 +93,10 @@ fn a_prefix_names_the_message() {
     assert_eq!(framed_id(&framed), Some(7));
     assert_eq!(prefix_len(Format::Protobuf, &framed), Some(8));
     assert_eq!(prefix_len(Format::Protobuf, &framed[..7]), None);
-    assert_eq!(first.decode_framed(&framed), Ok(json!({"x": 5, "y": ""})));
+    assert_eq!(
+        first.decode_framed(&framed, Form::Shown),
+        Ok(json!({"x": 5, "y": ""}))
+    );
 }
 
 #[test]

@@ -371,11 +371,10 @@ fn interval_is_our_key_else_kafkas_time_else_the_brokers() {
 fn mqtt_access_says_what_is_allowed() {
     let access = |word| resolved(&TopicConfig::default(), &[("mqtt.access", word)]).mqtt_access;
     assert_eq!(access("auto"), None);
-    let rights = |word| access(word).map(|a| (a.allows_read(), a.allows_write()));
-    assert_eq!(rights("none"), Some((false, false)));
-    assert_eq!(rights("read"), Some((true, false)));
-    assert_eq!(rights("write"), Some((false, true)));
-    assert_eq!(rights("both"), Some((true, true)));
+    assert_eq!(access("none"), Some(MqttAccess::None));
+    assert_eq!(access("read"), Some(MqttAccess::Read));
+    assert_eq!(access("write"), Some(MqttAccess::Write));
+    assert_eq!(access("both"), Some(MqttAccess::Both));
 }
 
 proptest! {

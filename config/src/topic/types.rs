@@ -181,17 +181,3 @@ impl FlushPolicy {
         }
     }
 }
-
-// === impl MqttAccess ===
-
-impl MqttAccess {
-    /// Whether MQTT clients get records of the topic.
-    pub fn allows_read(self) -> bool {
-        matches!(self, Self::Read | Self::Both)
-    }
-
-    /// Whether MQTT clients may publish into the topic.
-    pub fn allows_write(self) -> bool {
-        matches!(self, Self::Write | Self::Both)
-    }
-}

@@ -22,7 +22,6 @@ mod forward;
 mod golden;
 mod interest;
 mod leader_ends;
-mod matching;
 mod open_transactions;
 mod read_wire;
 mod reader;
@@ -61,7 +60,7 @@ use tokio::sync::{Semaphore, oneshot, watch};
 pub(crate) use self::{
     forward::Forwarder, reader::ReaderSubscription, remote_read::is_missing_locally,
 };
-pub use self::{interest::Omitted, matching::Lookup, reader::Reader};
+pub use self::{interest::Omitted, reader::Reader};
 use self::{
     leader_ends::EndsRequests,
     rounds::Rounds,

@@ -38,8 +38,7 @@ pub use self::{
         RestoreStatus, TopicOutcome,
         planner::{
             Continuation, LosesTopics, LoweredLimit, RetentionLimits, RouteAction, RouteConflict,
-            RoutePlanner, RouteSource, SourceTopic, check_restorable, check_route_fits,
-            check_route_order, restored_replicas,
+            RoutePlanner, RouteSource, SourceTopic, check_route_fits, restored_replicas,
         },
         restore_status, start_restore, start_restore_with_gap,
     },

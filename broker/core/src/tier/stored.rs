@@ -226,37 +226,6 @@ impl Tiering {
         }))
     }
 
-    /// Looks up matching batches in the stored dictionary of the segment at `from`.
-    pub(crate) async fn matching_stored(
-        &self,
-        id: PartitionId,
-        from: Offset,
-        matches: impl FnMut(&[u8]) -> bool + Send + 'static,
-    ) -> Result<mainstem_tier::Lookup, ReadError> {
-        let reader = self.store_reader()?;
-        let tiered = self.tiered(id, from)?;
-        let lookup = self
-            .try_store(reader.matching(&tiered, from, matches))
-            .await?;
-        // If the dictionary is unreadable, a plain read diagnoses the fault.
-        Ok(lookup.unwrap_or(mainstem_tier::Lookup::All(from.next())))
-    }
-
-    /// Reads the batches of `hits` from `from` on. Returns `None` if the pack is missing or
-    /// corrupt.
-    pub(crate) async fn read_stored_hits(
-        &self,
-        id: PartitionId,
-        hits: &mainstem_tier::Hits,
-        from: Offset,
-        bytes_max: usize,
-    ) -> Result<Option<Chunk>, ReadError> {
-        let reader = self.store_reader()?;
-        self.tiered(id, from)?;
-        self.try_store(reader.read_hits(hits, from, bytes_max))
-            .await
-    }
-
     /// Looks for a tiered record by timestamp. See [`mainstem_tier::Reader::find`].
     pub(crate) async fn find_stored(
         &self,

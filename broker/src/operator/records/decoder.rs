@@ -167,7 +167,7 @@ impl Decoder {
             let value = match stored.framing {
                 // Such a prefix has no message indexes, even for Protobuf.
                 Framing::Marked(ID_PREFIX_BYTES) => schema.decode_as(bare, form),
-                _ => schema.decode_framed_as(stored.value, form),
+                _ => schema.decode_framed(stored.value, form),
             };
             Some((encoding_of(schema), value.ok()?))
         };

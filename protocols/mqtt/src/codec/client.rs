@@ -291,21 +291,6 @@ pub fn encode_disconnect(
     encode_body(first, &body, out)
 }
 
-/// Appends an AUTH. `properties` must include the authentication method and data.
-///
-/// # Errors
-/// [`EncodeError::TooLarge`] if the wire format cannot express its size.
-pub fn encode_auth(
-    reason: ReasonCode,
-    properties: &Properties,
-    out: &mut BytesMut,
-) -> Result<(), EncodeError> {
-    let mut body = BytesMut::new();
-    body.put_u8(reason.0);
-    write::properties(&mut body, Version::V5, properties);
-    encode_body(PacketType::Auth.first_byte(), &body, out)
-}
-
 /// Appends a PINGREQ.
 pub fn encode_ping_req(out: &mut BytesMut) {
     out.put_slice(&[PacketType::PingReq.first_byte(), 0]);

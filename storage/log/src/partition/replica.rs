@@ -6,7 +6,6 @@ use std::sync::{Arc, atomic::Ordering};
 
 use mainstem_env::FilePosition;
 use mainstem_record::{Offset, SegmentId};
-use tokio::sync::Notify;
 
 use super::{Partition, chain, reader};
 use crate::{
@@ -137,13 +136,8 @@ impl Partition {
         })
     }
 
-    /// Like [`Partition::subscribe`], but also wakes when the log end or the synced end moves.
-    pub fn subscribe_tail(&self, notify: &Arc<Notify>) -> Subscription {
-        self.inner.shared.subscribe(Wake::One(notify.clone()), true)
-    }
-
-    /// Like [`Partition::subscribe_tail`], for a task that watches many partitions. `moved`
-    /// collects the partitions that have changed.
+    /// Like [`Partition::subscribe`], but also wakes when the log end or the synced end moves. One
+    /// task can watch many partitions, because `moved` collects the partitions that have changed.
     pub fn subscribe_moved(&self, moved: &Arc<Moved>) -> Subscription {
         self.inner.shared.subscribe(Wake::Many(moved.clone()), true)
     }

@@ -99,7 +99,7 @@ fn payload(input: &[u8], trace: &mut Trace) {
     }
     for schema in &*SCHEMAS {
         exercise(schema, input, trace);
-        if schema.decode_framed(input).is_ok() {
+        if schema.decode_framed(input, Form::Shown).is_ok() {
             trace.note("framed");
         }
     }
@@ -112,7 +112,7 @@ fn payload(input: &[u8], trace: &mut Trace) {
 fn exercise(schema: &Schema, bare: &[u8], trace: &mut Trace) {
     let decoded = schema.decode(bare);
     assert_eq!(
-        schema.decode_framed(&[&schema.prefix(7), bare].concat()),
+        schema.decode_framed(&[&schema.prefix(7), bare].concat(), Form::Shown),
         decoded
     );
     match schema.check(bare).map_err(|error| error.to_string()) {

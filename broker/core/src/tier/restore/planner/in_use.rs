@@ -11,7 +11,6 @@ use mainstem_metadata::{
 };
 
 use super::RouteConflict;
-use crate::topics::TopicError;
 
 /// A test of whether adding a route may take MQTT topics from a Kafka topic.
 pub type LosesTopics = fn(&Image, &MqttRoute, &Topic) -> bool;
@@ -76,16 +75,6 @@ pub fn check_route_fits(
     })
 }
 
-/// Like [`check_route_fits`], with the conflict as INVALID_REQUEST.
-pub fn check_restorable(
-    image: &Image,
-    route: &MqttRoute,
-    loses_topics: LosesTopics,
-    counts: impl Fn(&Topic) -> bool,
-) -> Result<(), TopicError> {
-    Ok(check_route_fits(image, route, loses_topics, counts)?)
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -117,7 +106,7 @@ mod tests {
                 mqtt_routes: Arc::new(RouteTable::from(vec![Arc::new(route("a/#", is_settled))])),
                 ..Image::default()
             };
-            check_restorable(&image, &route(filter, true), |_, _, _| false, |_| true).is_ok()
+            check_route_fits(&image, &route(filter, true), |_, _, _| false, |_| true).is_ok()
         };
         for filter in ["a/#", "b/#"] {
             assert!(is_accepted(filter, true));

@@ -16,8 +16,8 @@ use mainstem_record::{LeaderEpoch, Offset};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    in_use::{LosesTopics, check_restorable, check_route_fits},
-    order::{SourceTopic, check_route_order},
+    in_use::{LosesTopics, check_route_fits},
+    order::SourceTopic,
     routes::{RouteAction, RoutePlanner, RouteSource},
 };
 pub(super) use self::{

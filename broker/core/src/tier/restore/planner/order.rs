@@ -13,7 +13,6 @@ use mainstem_metadata::{
 use mainstem_record::{Offset, TopicId};
 
 use super::RouteConflict;
-use crate::topics::TopicError;
 
 /// A Kafka topic of the cluster that a restore comes from.
 #[derive(Debug)]
@@ -33,17 +32,6 @@ type Step<'s> = (usize, &'s MqttRoute, RestoreStep);
 ///
 /// # Errors
 /// The message names a route that could be blocked, and tells the operator how to proceed.
-pub fn check_route_order(
-    image: &Image,
-    source: &[MqttRoute],
-    topics: &[SourceTopic<'_>],
-    existing: impl Fn(usize) -> Option<u64>,
-    is_partial: bool,
-) -> Result<(), TopicError> {
-    Ok(check(image, source, topics, existing, is_partial)?)
-}
-
-/// Like [`check_route_order`], but returns the conflict itself.
 pub(super) fn check(
     image: &Image,
     source: &[MqttRoute],
@@ -267,7 +255,7 @@ mod tests {
                 ends: vec![Offset(end)],
             }];
             let existing = |at: usize| (at == present).then_some(70);
-            check_route_order(&image, &source, &topics, existing, false).is_ok()
+            check(&image, &source, &topics, existing, false).is_ok()
         };
         assert!(!is_accepted(3, 9, 1));
         assert!(is_accepted(3, 9, 0));
