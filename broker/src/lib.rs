@@ -61,8 +61,8 @@ pub use mainstem_broker_mapping::{
     topic::has_control_character,
 };
 pub use mainstem_broker_mqtt::{
-    AppendOrder, Arrival, ConnectError, ConnectRequest, Connected, ConnectionInfo, Delivery,
-    Disconnect, Follower, ImportedSession, LINK_CLIENT_PREFIX, LinkStore, LinkView, Location,
+    AppendOrder, Arrival, BurstPublish, ConnectError, ConnectRequest, Connected, ConnectionInfo,
+    Delivery, Disconnect, ImportedSession, LINK_CLIENT_PREFIX, LinkStore, LinkView, Location,
     MessageTicket, MountError, MountPoint, Mqtt, MqttAdmin, MqttStats, MqttTotals, NewRoute,
     OutboundPhase, PayloadCharge, Publish, PublishError, PublishTicket, Publisher,
     QOS2_UNANSWERED_MAX, Queued, Rejection, Resume, RetainedPage, RetainedRecord, RouteDecision,

@@ -112,7 +112,7 @@ pub use session::{
 };
 pub use totals::MqttTotals;
 pub use types::{
-    ConnectError, ConnectRequest, Disconnect, Follower, MqttStats, SubscriptionIds, Will,
+    BurstPublish, ConnectError, ConnectRequest, Disconnect, MqttStats, SubscriptionIds, Will,
 };
 
 /// The MQTT engine of one node, which runs sessions, delivery, retained messages, wills and shared

@@ -79,7 +79,7 @@ pub enum ConnectError {
 /// A PUBLISH that may be stored in one append with the previous PUBLISH. Both have the same QoS,
 /// which is not 2, and the same RETAIN flag.
 #[derive(Debug)]
-pub struct Follower<'a> {
+pub struct BurstPublish<'a> {
     /// The MQTT topic name of the PUBLISH, with any topic alias resolved.
     pub topic: &'a str,
     pub payload: &'a [u8],

@@ -1,20 +1,20 @@
-//! Which followers of a publish are stored with it.
+//! Which later publishes of a burst are stored with the first.
 
 use mainstem_broker_core::topics::{NewTopic, Replicas};
 
 use super::*;
-use crate::Follower;
+use crate::BurstPublish;
 
 /// How many of `messages`, each a topic and a payload, become one append.
 async fn taken(session: &Session, messages: &[(&str, &str)]) -> usize {
-    let followers = messages[1..].iter().map(|(topic, payload)| Follower {
+    let rest = messages[1..].iter().map(|(topic, payload)| BurstPublish {
         topic,
         payload: payload.as_bytes(),
         properties: MessageProperties::default(),
     });
-    let followers = followers.collect::<Vec<_>>().into_iter();
+    let rest = rest.collect::<Vec<_>>().into_iter();
     let first = publish(messages[0].0, messages[0].1, QoS::AtLeastOnce, 1);
-    let ticket = session.publish_burst(first, followers).await;
+    let ticket = session.publish_burst(first, rest).await;
     let ticket = ticket.expect("published");
     let count = ticket.count();
     ticket.await.expect("stored");

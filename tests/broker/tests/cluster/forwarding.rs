@@ -3,7 +3,7 @@
 use std::{io, ops::Range, time::Duration};
 
 use bytes::Bytes;
-use mainstem_broker::{Follower, MessageProperties, Publish, PublishTicket, QoS, Session};
+use mainstem_broker::{BurstPublish, MessageProperties, Publish, PublishTicket, QoS, Session};
 use mainstem_record::Offset;
 use mainstem_simulation::{FaultKind, Faults, LinkOptions, World, run};
 
@@ -108,7 +108,7 @@ impl Scene {
             packet_id: number,
             properties: MessageProperties::default(),
         };
-        let followers = followers.iter().map(|payload| Follower {
+        let followers = followers.iter().map(|payload| BurstPublish {
             topic,
             payload: payload.as_bytes(),
             properties: MessageProperties::default(),

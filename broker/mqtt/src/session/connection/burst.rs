@@ -19,7 +19,7 @@ use mainstem_record::{EncodedRecords, PartitionIndex};
 use super::handle::Session;
 use crate::{
     publish::{Destination, Enqueued, RetainedAppend, RoutedAccess},
-    types::Follower,
+    types::BurstPublish,
 };
 
 /// The gap between two publishes from which a client's append may be delayed briefly, to be batched
@@ -39,7 +39,7 @@ impl Session {
         first: &Publish,
         destination: &Destination,
         candidate: Candidate,
-        rest: impl ExactSizeIterator<Item = Follower<'a>>,
+        rest: impl ExactSizeIterator<Item = BurstPublish<'a>>,
     ) -> (usize, Result<Enqueued, PublishError>) {
         let publisher = &self.connections.publisher;
         let begun = publisher.begin_retained(access, &mut append, candidate);
@@ -67,7 +67,7 @@ impl Session {
         append: &mut Append,
         first: &Publish,
         destination: &Destination,
-        rest: impl ExactSizeIterator<Item = Follower<'a>>,
+        rest: impl ExactSizeIterator<Item = BurstPublish<'a>>,
         mut retained: Option<&mut RetainedAppend>,
     ) -> usize {
         debug_assert_eq!(first.retain, retained.is_some());

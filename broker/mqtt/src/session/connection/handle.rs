@@ -31,7 +31,7 @@ use crate::{
             ticket::PublishTicket,
         },
     },
-    types::{Disconnect, Follower},
+    types::{BurstPublish, Disconnect},
 };
 
 /// One connection's handle on a session. If the handle is dropped without [`Session::disconnect`],
@@ -182,7 +182,7 @@ impl Session {
     pub fn publish_burst<'a>(
         &self,
         first: Publish,
-        rest: impl ExactSizeIterator<Item = Follower<'a>>,
+        rest: impl ExactSizeIterator<Item = BurstPublish<'a>>,
     ) -> impl Future<Output = Result<PublishTicket, PublishError>> {
         self.publish_inner(first, rest)
     }

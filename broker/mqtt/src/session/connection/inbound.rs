@@ -29,7 +29,7 @@ use crate::{
         order,
         ticket::{PublishTicket, Ticket},
     },
-    types::Follower,
+    types::BurstPublish,
 };
 
 // === impl Session ===
@@ -41,7 +41,7 @@ impl Session {
     pub fn try_publish_burst<'a>(
         &self,
         first: &mut Publish,
-        rest: impl ExactSizeIterator<Item = Follower<'a>>,
+        rest: impl ExactSizeIterator<Item = BurstPublish<'a>>,
     ) -> Option<Result<PublishTicket, PublishError>> {
         let qos = first.qos;
         if qos == QoS::ExactlyOnce
@@ -76,7 +76,7 @@ impl Session {
     pub(crate) async fn publish_inner<'a>(
         &self,
         mut publish: Publish,
-        rest: impl ExactSizeIterator<Item = Follower<'a>>,
+        rest: impl ExactSizeIterator<Item = BurstPublish<'a>>,
     ) -> Result<PublishTicket, PublishError> {
         self.connections.metrics.received[publish.qos as usize].inc();
         self.enqueue_publish(&mut publish, None, rest).await
@@ -91,7 +91,7 @@ impl Session {
         &self,
         publish: &mut Publish,
         known: Option<Destination>,
-        rest: impl ExactSizeIterator<Item = Follower<'a>>,
+        rest: impl ExactSizeIterator<Item = BurstPublish<'a>>,
     ) -> Result<PublishTicket, PublishError> {
         let qos = publish.qos;
         if qos == QoS::ExactlyOnce {

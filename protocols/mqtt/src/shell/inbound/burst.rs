@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker::{Follower, PublishError, PublishTicket, Session};
+use mainstem_broker::{BurstPublish, PublishError, PublishTicket, Session};
 use mainstem_env::Env;
 
 use super::{ATTEMPT_PAUSE, ATTEMPTS_MAX, to_broker_publish, to_broker_publish_in};
@@ -147,14 +147,14 @@ impl<'a> RestOfBurst<'a> {
 }
 
 impl<'a> Iterator for RestOfBurst<'a> {
-    type Item = Follower<'a>;
+    type Item = BurstPublish<'a>;
 
-    fn next(&mut self) -> Option<Follower<'a>> {
+    fn next(&mut self) -> Option<BurstPublish<'a>> {
         let publish = self.rest.next()?;
         if publish.topic.text().as_bytes() != self.topic.as_bytes() {
             self.topic = publish.topic.as_str();
         }
-        Some(Follower {
+        Some(BurstPublish {
             topic: self.topic,
             payload: &publish.payload,
             properties: link::unstamped(&publish.properties, publish.origin),
