@@ -99,38 +99,14 @@ pub async fn start_controller(
     Ok((core, security))
 }
 
-/// Starts restoring the named topics from the object store, or all topics if `names` is empty. The
-/// restore fails if the store belongs to another cluster that is still running.
+/// Starts restoring the named topics from the object store, or all topics if `names` is empty.
+/// Without `force`, the restore fails if the store belongs to another cluster that is still
+/// running. `offset_gap` is the gap that an operator may have chosen.
 ///
 /// # Errors
-/// The caller may not alter the cluster, tiered storage is off, or a restore is running here.
+/// The caller may not alter the cluster, the gap is not possible, tiered storage is off, or a
+/// restore is running here.
 pub fn start_restore(
-    core: &Arc<Core>,
-    security: Option<Security>,
-    caller: &Caller,
-    names: BTreeSet<String>,
-) -> Result<RestoreStatus, TopicError> {
-    start_restore_with_gap(core, security, caller, names, false, None)
-}
-
-/// Like [`start_restore`], but does not check whether the store's owner is still running.
-///
-/// # Errors
-/// As [`start_restore`].
-pub fn force_restore(
-    core: &Arc<Core>,
-    security: Option<Security>,
-    caller: &Caller,
-    names: BTreeSet<String>,
-) -> Result<RestoreStatus, TopicError> {
-    start_restore_with_gap(core, security, caller, names, true, None)
-}
-
-/// Like [`start_restore`] or [`force_restore`], with the `offset_gap` that an operator may have chosen.
-///
-/// # Errors
-/// As [`start_restore`], or the gap is not possible.
-pub fn start_restore_with_gap(
     core: &Arc<Core>,
     security: Option<Security>,
     caller: &Caller,
@@ -146,7 +122,7 @@ pub fn start_restore_with_gap(
         }
     };
     let loses = mainstem_broker_mapping::loses_topics;
-    mainstem_broker_core::tier::start_restore_with_gap(
+    mainstem_broker_core::tier::start_restore(
         core,
         permit,
         Box::new(audit),

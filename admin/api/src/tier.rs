@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mainstem_broker::{restore_status, start_restore_with_gap, tier_status};
+use mainstem_broker::{restore_status, start_restore, tier_status};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -42,7 +42,7 @@ pub(super) async fn restore(mut call: Call) -> Reply {
     } = call.json(BODY_BYTES_MAX).await?;
     let node = call.admin().node()?;
     let security = node.security.clone();
-    let status = start_restore_with_gap(
+    let status = start_restore(
         &node.core,
         security,
         &call.caller,

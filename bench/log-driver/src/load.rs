@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use mainstem_env::Env;
 use mainstem_log::{
-    Ack, Append, AppendTicket, Commit, Flush, Log, LogEvent, LogOptions, Partition,
+    Ack, Append, AppendTicket, Commit, Flush, Log, LogEvent, LogOptions, OpenOptions, Partition,
     PartitionSettings, PartitionSpec, Role, SegmentSpec,
 };
 use mainstem_record::{
@@ -101,7 +101,8 @@ impl Node {
             let log = self.log.clone();
             opening.spawn(async move {
                 let _permit = permit;
-                log.open_partition(layout.spec(index)).await
+                log.open_partition(layout.spec(index), OpenOptions::default())
+                    .await
             });
         }
         let mut partitions = Vec::with_capacity(opening.len());

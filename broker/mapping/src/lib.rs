@@ -41,8 +41,8 @@ pub use message::{Message, MessageProperties, QUEUED_OVERHEAD_BYTES, QoS};
 pub use properties::HEADER_VALUE_SCHEMA;
 pub use reach::{first_offset, is_routed_to, matches_whole_topic, shares_first_level};
 pub use record::{
-    Encode, RecordKey, Source, Stored, View, encode, encode_as, encode_birth, encode_into,
-    encode_into_as, encode_stored, encode_stored_into, is_at_most_once, is_retained,
+    Encode, RecordKey, Source, Stored, View, encode, encode_birth, encode_into, is_at_most_once,
+    is_retained,
 };
 pub use topic_of::{KeyPrefix, TopicOf, routes_fingerprint};
 pub use user::{Author, User, UserId};

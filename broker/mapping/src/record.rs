@@ -82,23 +82,9 @@ pub enum Stored<'a> {
     DeadLetter { error: &'a str },
 }
 
-/// As [`encode_as`], with binary headers.
-pub fn encode(message: &Encode<'_>) -> (EncodedRecord, u8) {
-    encode_as(HeaderFormat::Binary, message)
-}
-
-/// As [`encode_into_as`], with binary headers.
-pub fn encode_into(message: &Encode<'_>, records: &mut EncodedRecords) -> usize {
-    encode_into_as(HeaderFormat::Binary, message, records)
-}
-
-/// Encodes a message as a record. Returns the record and its attributes byte.
-pub fn encode_as(format: HeaderFormat, message: &Encode<'_>) -> (EncodedRecord, u8) {
-    encode_stored(format, message, Stored::Bare)
-}
-
-/// As [`encode_as`], with the payload in the form `stored`.
-pub fn encode_stored(
+/// Encodes a message as a record, with the payload in the form `stored`. Returns the record and its
+/// attributes byte.
+pub fn encode(
     format: HeaderFormat,
     message: &Encode<'_>,
     stored: Stored<'_>,
@@ -112,7 +98,7 @@ pub fn encode_stored(
     (record, (message.qos as u8) << QOS_SHIFT | retain | backdate)
 }
 
-/// As [`encode_stored`], for a Sparkplug birth. The record stores the user and the login's rights
+/// As [`encode`], for a Sparkplug birth. The record stores the user and the login's rights
 /// even without RETAIN, because the birth's certificate needs them.
 pub fn encode_birth(
     format: HeaderFormat,
@@ -124,21 +110,12 @@ pub fn encode_birth(
         retain: true,
         ..birth
     };
-    let (record, attributes) = encode_stored(format, &retained, stored);
+    let (record, attributes) = encode(format, &retained, stored);
     (record, attributes & !cleared)
 }
 
-/// Appends the record of a message to `records`. Returns its size in bytes.
-pub fn encode_into_as(
-    format: HeaderFormat,
-    message: &Encode<'_>,
-    records: &mut EncodedRecords,
-) -> usize {
-    encode_stored_into(format, message, Stored::Bare, records)
-}
-
-/// As [`encode_into_as`], with the payload in the form `stored`.
-pub fn encode_stored_into(
+/// As [`encode`], but appends the record to `records`. Returns its size in bytes.
+pub fn encode_into(
     format: HeaderFormat,
     message: &Encode<'_>,
     stored: Stored<'_>,

@@ -40,7 +40,7 @@ pub use self::{
             Continuation, LosesTopics, LoweredLimit, RetentionLimits, RouteAction, RouteConflict,
             RoutePlanner, RouteSource, SourceTopic, check_route_fits, restored_replicas,
         },
-        restore_status, start_restore, start_restore_with_gap,
+        restore_status, start_restore,
     },
     status::{TierStatus, tier_status},
 };

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use mainstem_broker_core::LoginRights;
 use mainstem_broker_mapping::{
-    Encode, HeaderFormat, MessageProperties, User, encode_birth, encode_stored, sparkplug,
+    Encode, HeaderFormat, MessageProperties, User, encode, encode_birth, sparkplug,
 };
 use mainstem_broker_mqtt_base::{Publish, PublishError, Rejection};
 use mainstem_config::UserHeader;
@@ -58,7 +58,7 @@ impl Publisher {
         let (record, attributes) = if self.names_user_of_birth(&publish.topic, destination) {
             encode_birth(format, message, destination.stored())
         } else {
-            encode_stored(format, &message, destination.stored())
+            encode(format, &message, destination.stored())
         };
         if !destination.takes(record.size_bytes()) {
             return Err(Rejection::TooLarge.into());

@@ -1,6 +1,6 @@
 //! Encodes a retained value again, so that the value can follow the will of a lost node's client.
 
-use mainstem_broker_mapping::{Encode, MessageProperties, QoS, Stored, encode_stored};
+use mainstem_broker_mapping::{Encode, MessageProperties, QoS, Stored, encode};
 use mainstem_broker_mqtt_base::PublishError;
 use mainstem_broker_mqtt_retained::RetainedEntry;
 use mainstem_broker_mqtt_routes::Stamp;
@@ -58,7 +58,7 @@ impl Publisher {
             age_ms: None,
         };
 
-        let (record, attributes) = encode_stored(self.header_format(), &repeat, stored);
+        let (record, attributes) = encode(self.header_format(), &repeat, stored);
         Ok(Some(Append::Record {
             record,
             attributes,

@@ -58,7 +58,7 @@ impl Host {
                 && self.inner.inherited.lock().contains(&open.id)
         });
         let Some(open) = inherited else {
-            return Ok(log.open_partition_with(spec, options).await?);
+            return Ok(log.open_partition(spec, options).await?);
         };
 
         options.on_loss = match open.replicas.len() {
@@ -77,11 +77,11 @@ impl Host {
 
         // Without an entry in the ISR or the ELR, an unclean recovery leaves a larger gap.
         let mut skips_reserved = options.is_in_sync && !options.is_intact;
-        let partition = match log.open_partition_with(spec.clone(), options).await {
+        let partition = match log.open_partition(spec.clone(), options).await {
             // Only a journal is missing, and the segment's file has all the journal's records.
             Err(LogError::TailLost(_)) if self.inner.is_intact && !options.is_intact => {
                 options.on_loss = OnLoss::Fail;
-                log.open_partition_with(spec, options).await?
+                log.open_partition(spec, options).await?
             }
             Err(error @ (LogError::ActiveSegmentLost(_) | LogError::TailLost(_))) => {
                 tracing::error!(
@@ -96,7 +96,7 @@ impl Host {
                 };
                 self.report_loss(spec.id, open.id).await?;
                 skips_reserved = false;
-                log.open_partition_with(spec, options).await?
+                log.open_partition(spec, options).await?
             }
             opened => opened?,
         };

@@ -315,19 +315,9 @@ impl Log {
     /// and [`LogEvent::PartitionFailed`] gives the reason.
     ///
     /// # Errors
-    /// [`LogError::AlreadyOpen`], [`LogError::Chain`], [`LogError::Io`], [`LogError::Closed`].
+    /// [`LogError::AlreadyOpen`], [`LogError::Chain`], [`LogError::Io`], [`LogError::Closed`],
+    /// [`LogError::ActiveSegmentLost`].
     pub fn open_partition(
-        &self,
-        spec: PartitionSpec,
-    ) -> BoxFuture<'_, Result<Partition, LogError>> {
-        self.open_partition_with(spec, OpenOptions::default())
-    }
-
-    /// As [`Log::open_partition`], with options.
-    ///
-    /// # Errors
-    /// As [`Log::open_partition`]; [`LogError::ActiveSegmentLost`].
-    pub fn open_partition_with(
         &self,
         spec: PartitionSpec,
         open: OpenOptions,

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use mainstem_env::Env;
-use mainstem_log::{CompactOptions, Flush, Log, Partition, PartitionSpec, Role, SegmentSpec};
+use mainstem_log::{
+    CompactOptions, Flush, Log, OpenOptions, Partition, PartitionSpec, Role, SegmentSpec,
+};
 use mainstem_record::{Codec, Offset};
 use mainstem_simulation::run;
 
@@ -14,7 +16,10 @@ const HOUR: Duration = Duration::from_secs(3600);
 async fn open(env: &Env, spec: PartitionSpec) -> (Log, Partition) {
     let registry = prometheus::Registry::new();
     let (log, _events) = Log::start(env.clone(), options(), &registry).await.unwrap();
-    let partition = log.open_partition(spec).await.unwrap();
+    let partition = log
+        .open_partition(spec, OpenOptions::default())
+        .await
+        .unwrap();
     (log, partition)
 }
 

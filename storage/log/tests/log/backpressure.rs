@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use mainstem_env::{Env, Fs, MemFs};
 use mainstem_log::{
-    Ack, AppendError, Commit, Flush, Log, LogOptions, Partition, PartitionSpec, ROLL_STALL_MAX,
-    ReplicaAppend, Role,
+    Ack, AppendError, Commit, Flush, Log, LogOptions, OpenOptions, Partition, PartitionSpec,
+    ROLL_STALL_MAX, ReplicaAppend, Role,
 };
 use mainstem_record::{Codec, LeaderEpoch, Offset, stamp};
 use tokio::task::yield_now;
@@ -57,7 +57,10 @@ async fn fill(partition: &Partition) -> Vec<mainstem_log::AppendTicket> {
 fn inbox_is_bounded_in_bytes() {
     run(async {
         let (log, _) = small_log(&SharedClock::default()).await;
-        let partition = log.open_partition(spec_of(0)).await.unwrap();
+        let partition = log
+            .open_partition(spec_of(0), OpenOptions::default())
+            .await
+            .unwrap();
         let batch = batch_of(&[(vec![b'x'; 1000], 1)], None, Codec::None);
         let mut tickets: Vec<_> =
             std::iter::from_fn(|| at_once(&partition, append(batch.clone()))).collect();
@@ -79,7 +82,10 @@ fn rolling_partitions_pause_their_producers_and_nobody_else() {
         let (log, env) = small_log(&SharedClock::default()).await;
         let mut rolling = Vec::new();
         for index in 0..3 {
-            let partition = log.open_partition(spec_of(index)).await.unwrap();
+            let partition = log
+                .open_partition(spec_of(index), OpenOptions::default())
+                .await
+                .unwrap();
             partition.seal_begin().await.unwrap();
             let tickets = fill(&partition).await;
             let (paused, next) = (partition.clone(), tickets.len().to_string());
@@ -88,7 +94,10 @@ fn rolling_partitions_pause_their_producers_and_nobody_else() {
             });
             rolling.push((partition, tickets, last));
         }
-        let lively = log.open_partition(spec_of(3)).await.unwrap();
+        let lively = log
+            .open_partition(spec_of(3), OpenOptions::default())
+            .await
+            .unwrap();
         let whole_inbox = batch_of(&[(vec![b'x'; INBOX_BYTES], 1)], None, Codec::None);
         let ticket = at_once(&lively, append(whole_inbox)).expect("the inbox is free");
         ticket.await.unwrap();
@@ -111,7 +120,10 @@ fn stalled_roll_rejects_all_further_appends_until_it_ends() {
     run(async {
         let clock = SharedClock::default();
         let (log, env) = small_log(&clock).await;
-        let partition = log.open_partition(spec_of(0)).await.unwrap();
+        let partition = log
+            .open_partition(spec_of(0), OpenOptions::default())
+            .await
+            .unwrap();
         partition.seal_begin().await.unwrap();
         let tickets = fill(&partition).await;
         let paused = partition.clone();
@@ -140,11 +152,16 @@ fn follower_appends_while_producers_that_wait_for_replicas_fill_the_inbox() {
             role,
             ..spec_of(index)
         };
-        let led = log.open_partition(with_role(1, Role::Leader(Commit::External)));
+        let led = log.open_partition(
+            with_role(1, Role::Leader(Commit::External)),
+            OpenOptions::default(),
+        );
         let waiting = fill(&led.await.unwrap()).await;
         assert!(!waiting.is_empty());
 
-        let followed = log.open_partition(with_role(0, Role::Follower)).await;
+        let followed = log
+            .open_partition(with_role(0, Role::Follower), OpenOptions::default())
+            .await;
         let mut batches = bytes::BytesMut::from(&batch(&["copied"])[..]);
         stamp(&mut batches, Offset(0), LeaderEpoch(0));
         let copy = ReplicaAppend {

@@ -18,8 +18,8 @@ use std::{
 use bytes::Bytes;
 use mainstem_env::{Clock, Fs};
 use mainstem_log::{
-    Commit, CompactError, CompactOptions, Flush, Log, LogOptions, Partition, PartitionSpec,
-    Replacement, Role, SegmentSpec,
+    Commit, CompactError, CompactOptions, Flush, Log, LogOptions, OpenOptions, Partition,
+    PartitionSpec, Replacement, Role, SegmentSpec,
 };
 use mainstem_record::{
     Attributes, BatchBuilder, BatchHeader, BatchOptions, Codec, LeaderEpoch, Offset, ProducerEpoch,
@@ -103,7 +103,10 @@ async fn open(fs: &SimFs, clock: &SimClock, chain: &[(SegmentSpec, i64)]) -> (Lo
         settings: settings(Flush::Always),
         role: Role::Leader(Commit::Own),
     };
-    let partition = log.open_partition(spec).await.unwrap();
+    let partition = log
+        .open_partition(spec, OpenOptions::default())
+        .await
+        .unwrap();
     partition.keep_parity(true);
     (log, partition)
 }

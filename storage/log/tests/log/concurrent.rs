@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use mainstem_env::Env;
-use mainstem_log::{Ack, Append, Flush, Log, LogOptions, Partition, Read, SegmentSpec};
+use mainstem_log::{
+    Ack, Append, Flush, Log, LogOptions, OpenOptions, Partition, Read, SegmentSpec,
+};
 use mainstem_record::{Batches, Offset, TimestampMs};
 use tokio::sync::Notify;
 
@@ -136,7 +138,10 @@ fn readers_at_the_tail_see_a_gap_free_prefix_in_the_order_of_each_writer() {
             let mut spec = spec(Flush::Always);
             spec.id = partition_id(index);
             spec.segments[0].id = segment_spec(100 * index, 0).id;
-            let partition = log.open_partition(spec).await.unwrap();
+            let partition = log
+                .open_partition(spec, OpenOptions::default())
+                .await
+                .unwrap();
             for writer in 0..WRITERS {
                 writers.spawn(write(partition.clone(), writer));
             }
@@ -178,7 +183,10 @@ fn readers_at_the_tail_see_a_gap_free_prefix_in_the_order_of_each_writer() {
                     held: info.held,
                 })
                 .collect();
-            let partition = log.open_partition(spec).await.unwrap();
+            let partition = log
+                .open_partition(spec, OpenOptions::default())
+                .await
+                .unwrap();
             assert_eq!(values(&partition).await, expected);
             let mut found = partition.segments();
             // An empty segment has no age to remember.

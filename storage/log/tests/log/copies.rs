@@ -11,8 +11,8 @@ use std::{path::PathBuf, sync::Arc};
 use bytes::Bytes;
 use mainstem_env::{Env, Fs, MemFs};
 use mainstem_log::{
-    Ack, Commit, Flush, Log, Partition, PartitionError, PartitionSpec, Read, ReadError,
-    ReplicaAppend, Role, SegmentSpec, Sought,
+    Ack, Commit, Flush, Log, OpenOptions, Partition, PartitionError, PartitionSpec, Read,
+    ReadError, ReplicaAppend, Role, SegmentSpec, Sought,
 };
 use mainstem_record::{Codec, Offset, TimestampMs};
 use mainstem_simulation::{Faults, SimFs};
@@ -53,7 +53,10 @@ async fn source(env: Env, sizes: &[usize]) -> Source {
         settings: settings(Flush::Os),
         role: Role::Leader(Commit::Own),
     };
-    let partition = log.open_partition(spec).await.unwrap();
+    let partition = log
+        .open_partition(spec, OpenOptions::default())
+        .await
+        .unwrap();
     let (mut chain, mut facts) = (Vec::new(), Vec::new());
     let mut active = segment_spec(0, 0);
     for (number, size) in sizes.iter().enumerate() {
@@ -122,7 +125,10 @@ fn nothing_is_copied_through_the_handle_of_a_removed_partition() {
         let registry = prometheus::Registry::new();
         let (log, _events) = Log::start(env(), options(), &registry).await.unwrap();
         let spec = replica_spec(&source, |_| false);
-        let removed = log.open_partition(spec).await.unwrap();
+        let removed = log
+            .open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap();
         log.remove_partition(partition_id(0)).await.unwrap();
 
         let id = source.chain[0].id;
@@ -148,7 +154,10 @@ fn deletion_that_outlives_its_partition_leaves_a_later_opening_alone() {
         let (log, removed) = open(&fs, spec.clone()).await;
         copy(&source, &removed, 0).await.unwrap();
         log.remove_partition(partition_id(0)).await.unwrap();
-        let again = log.open_partition(spec).await.unwrap();
+        let again = log
+            .open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap();
         copy(&source, &again, 0).await.unwrap();
 
         let sealed = source.chain[0];
@@ -182,7 +191,10 @@ fn the_active_segment_can_be_held_later() {
         // The sealed one has no file here either, which is none of this test's business.
         spec.segments[0].held = false;
         let path = path_of(&active, "log");
-        let replica = log.open_partition(spec).await.unwrap();
+        let replica = log
+            .open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap();
         fs.write_atomic(&path, b"of an earlier life").unwrap();
 
         let other = source.chain[0].id;
@@ -264,7 +276,10 @@ async fn open(fs: &Arc<dyn Fs>, spec: PartitionSpec) -> (Log, Partition) {
     let registry = prometheus::Registry::new();
     let started = Log::start(inline_env(fs.clone()), options(), &registry).await;
     let (log, _events) = started.unwrap();
-    let partition = log.open_partition(spec).await.unwrap();
+    let partition = log
+        .open_partition(spec, OpenOptions::default())
+        .await
+        .unwrap();
     (log, partition)
 }
 
@@ -454,7 +469,10 @@ fn digest_near_the_end_is_that_of_a_seal_there() {
             settings: settings(Flush::Os),
             role: Role::Leader(Commit::Own),
         };
-        let long = log.open_partition(spec(0)).await.unwrap();
+        let long = log
+            .open_partition(spec(0), OpenOptions::default())
+            .await
+            .unwrap();
         let id = segment_spec(0, 0).id;
         let batches: Vec<_> = (0..9)
             .map(|at: i64| {
@@ -470,7 +488,10 @@ fn digest_near_the_end_is_that_of_a_seal_there() {
         }
         for count in 0..=batches.len() {
             let end = Offset(2 * count as i64);
-            let short = log.open_partition(spec(1 + count as i32)).await.unwrap();
+            let short = log
+                .open_partition(spec(1 + count as i32), OpenOptions::default())
+                .await
+                .unwrap();
             for batch in &batches[..count] {
                 let ticket = short.append(append(batch.clone())).await.unwrap();
                 ticket.await.unwrap();

@@ -11,7 +11,7 @@ use std::{
 };
 
 use mainstem_env::{DirEntry, DirLock, Env, File, Fs, MemFs, OpenMode, Space};
-use mainstem_log::{Flush, Log, Partition};
+use mainstem_log::{Flush, Log, OpenOptions, Partition};
 use mainstem_record::Offset;
 
 use crate::support::{
@@ -87,7 +87,10 @@ async fn put(partition: &Partition, value: &str) {
 async fn live(fs: Arc<dyn Fs>) {
     let (log, _events) = start(&fs, options()).await;
     let mut spec = spec(Flush::Always);
-    let partition = log.open_partition(spec.clone()).await.unwrap();
+    let partition = log
+        .open_partition(spec.clone(), OpenOptions::default())
+        .await
+        .unwrap();
     put(&partition, "a").await;
     partition.seal_begin().await.unwrap();
     partition.seal_commit(segment_spec(1, 1)).await.unwrap();
@@ -97,7 +100,10 @@ async fn live(fs: Arc<dyn Fs>) {
     spec.segments[0].end = Some(Offset(1));
     spec.segments.push(segment_spec(1, 1));
     let (log, _events) = start(&fs, options()).await;
-    let partition = log.open_partition(spec).await.unwrap();
+    let partition = log
+        .open_partition(spec, OpenOptions::default())
+        .await
+        .unwrap();
     assert_eq!(values(&partition).await, ["a", "b"]);
     assert_eq!(log.scrub().await, 0);
     assert!(log.damages().is_empty());
@@ -126,12 +132,18 @@ fn append_waits_for_a_descriptor_and_the_disk_is_not_blamed() {
         let env = Env::real().with_fs(fs.clone());
         let registry = prometheus::Registry::new();
         let (log, _events) = Log::start(env.clone(), options(), &registry).await.unwrap();
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         // The pool has one place, which this partition takes.
         let mut other = spec(Flush::Os);
         other.id = partition_id(1);
         other.segments[0].id = segment_spec(100, 0).id;
-        let _other = log.open_partition(other).await.unwrap();
+        let _other = log
+            .open_partition(other, OpenOptions::default())
+            .await
+            .unwrap();
 
         fs.is_exhausted.store(true, SeqCst);
         let before = fs.requests.load(SeqCst);

@@ -3,7 +3,7 @@
 use std::{path::Path, pin::pin, sync::Arc};
 
 use mainstem_env::Fs;
-use mainstem_log::{Flush, FormatDamage, Log, LogError};
+use mainstem_log::{Flush, FormatDamage, Log, LogError, OpenOptions};
 use mainstem_simulation::SimFs;
 
 use crate::support::{Held, append, batch, inline_env, options, run, spec, start, values};
@@ -20,7 +20,10 @@ async fn used() -> SimFs {
     let fs = SimFs::new();
     let shared: Arc<dyn Fs> = Arc::new(fs.clone());
     let (log, _events) = start(&shared, options()).await;
-    let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+    let partition = log
+        .open_partition(spec(Flush::Always), OpenOptions::default())
+        .await
+        .unwrap();
     let ticket = partition.append(append(batch(&["a"]))).await.unwrap();
     ticket.await.unwrap();
     log.close().await.unwrap();
@@ -32,7 +35,10 @@ fn whole_directory_is_taken_with_what_is_in_it() {
     run(async {
         let fs = used().await;
         let log = start_existing(&fs).await.unwrap();
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         assert_eq!(values(&partition).await, ["a"]);
     });
 }
@@ -140,7 +146,7 @@ fn new_partition_syncs_its_three_names_at_once_and_opens_after_all_of_them() {
         let fs = SimFs::new();
         let (log, held) = start_held(&fs).await;
 
-        let mut opening = pin!(log.open_partition(spec(Flush::Always)));
+        let mut opening = pin!(log.open_partition(spec(Flush::Always), OpenOptions::default()));
         until_held(&mut opening).await;
         assert_eq!(fs.files(".log").len(), 1);
 
@@ -154,18 +160,24 @@ fn record_survives_a_power_cut_if_an_earlier_process_died_before_syncing_the_dir
     run(async {
         let fs = SimFs::new();
         let (log, _held) = start_held(&fs).await;
-        until_held(log.open_partition(spec(Flush::Always))).await;
+        until_held(log.open_partition(spec(Flush::Always), OpenOptions::default())).await;
 
         let fs = fs.process_death();
         assert_eq!(fs.files(".log").len(), 1);
         let log = start_existing(&fs).await.unwrap();
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         let ticket = partition.append(append(batch(&["a"]))).await.unwrap();
         ticket.await.unwrap();
 
         for seed in 0..50 {
             let log = start_existing(&fs.power_cut(seed)).await.unwrap();
-            let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+            let partition = log
+                .open_partition(spec(Flush::Always), OpenOptions::default())
+                .await
+                .unwrap();
             assert_eq!(values(&partition).await, ["a"], "seed {seed}");
         }
     });

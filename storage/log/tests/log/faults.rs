@@ -4,7 +4,7 @@ use std::{future::Future, io, pin::Pin, sync::Arc, task::Poll};
 
 use mainstem_env::Fs;
 use mainstem_log::{
-    Ack, Append, AppendError, Flush, Log, LogError, LogEvent, LogOptions, Partition,
+    Ack, Append, AppendError, Flush, Log, LogError, LogEvent, LogOptions, OpenOptions, Partition,
     PartitionError, PartitionFailure, PartitionSpec, Read, ReadError, SegmentSpec,
 };
 use mainstem_record::{Codec, Offset, TimestampMs};
@@ -19,7 +19,10 @@ use crate::support::{
 async fn open(fs: &SimFs, flush: Flush) -> (Log, Partition, mpsc::Receiver<LogEvent>) {
     let fs: Arc<dyn Fs> = Arc::new(fs.clone());
     let (log, events) = start(&fs, options()).await;
-    let partition = log.open_partition(spec(flush)).await.unwrap();
+    let partition = log
+        .open_partition(spec(flush), OpenOptions::default())
+        .await
+        .unwrap();
     (log, partition, events)
 }
 
@@ -93,7 +96,11 @@ fn failed_sync_of_a_file_that_is_to_be_closed_ends_acknowledgement() {
             let mut spec = spec(Flush::Os);
             spec.id = partition_id(index);
             spec.segments[0].id = segment_spec(100 * index, 0).id;
-            partitions.push(log.open_partition(spec).await.unwrap());
+            partitions.push(
+                log.open_partition(spec, OpenOptions::default())
+                    .await
+                    .unwrap(),
+            );
         }
         fs.set_faults(Faults {
             sync: true,
@@ -223,13 +230,19 @@ fn low_space_refuses_data_before_internal_topics_and_ends_by_itself() {
         {
             available(bytes);
             let (log, _events) = start(&shared, options.clone()).await;
-            let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+            let partition = log
+                .open_partition(spec(Flush::Os), OpenOptions::default())
+                .await
+                .unwrap();
             assert_eq!(put(&partition, "a").await.is_ok(), data);
             let ticket = partition.append(internal()).await.unwrap();
             assert_eq!(ticket.await.is_ok(), internals);
         }
         let (log, _events) = start(&shared, options.clone()).await;
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         assert!(put(&partition, "a").await.is_ok());
         available(999);
         while put(&partition, "b").await != Err(AppendError::NoSpace) {}
@@ -366,7 +379,10 @@ fn damage_in_a_sealed_segment_spoils_that_range_only() {
                 }
                 let shared: Arc<dyn Fs> = Arc::new(fs.clone());
                 let (log, _events) = start(&shared, options()).await;
-                let partition = log.open_partition(reopened.clone()).await.unwrap();
+                let partition = log
+                    .open_partition(reopened.clone(), OpenOptions::default())
+                    .await
+                    .unwrap();
                 let read = |from| {
                     partition.read(Read {
                         from: Offset(from),
@@ -394,7 +410,10 @@ fn nothing_is_acknowledged_or_read_before_its_sync_and_one_sync_serves_all_that_
         env.tasks = Arc::new(syncs.clone());
         let registry = prometheus::Registry::new();
         let (log, _events) = Log::start(env, in_place(), &registry).await.unwrap();
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         let first = partition.append(append(batch(&["a"]))).await.unwrap();
         let written = Append::Batch {
             batch: batch(&["b"]),
@@ -492,7 +511,10 @@ async fn outlasts_a_failed_sync_when_sealed(held: bool) -> bool {
             segments: vec![sealed, segment_spec(1, 1)],
             ..spec(Flush::Os)
         };
-        let partition = log.open_partition(spec).await.unwrap();
+        let partition = log
+            .open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap();
         (log, partition)
     };
 
@@ -525,7 +547,10 @@ fn subscribers_are_woken_when_there_is_more_to_read_and_not_before() {
         env.tasks = Arc::new(syncs.clone());
         let registry = prometheus::Registry::new();
         let (log, _events) = Log::start(env, in_place(), &registry).await.unwrap();
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         let notify = Arc::new(tokio::sync::Notify::new());
         let _subscription = partition.subscribe(&notify);
         let ticket = partition.append(append(batch(&["a"]))).await.unwrap();
@@ -551,14 +576,20 @@ fn sync_of_a_removed_partition_does_not_count_for_its_next_opening() {
         env.tasks = Arc::new(syncs.clone());
         let registry = prometheus::Registry::new();
         let (log, _events) = Log::start(env, in_place(), &registry).await.unwrap();
-        let removed = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let removed = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         let _ticket = removed.append(append(batch(&["a", "b"]))).await.unwrap();
         while syncs.count() == 0 {
             tokio::task::yield_now().await;
         }
 
         log.remove_partition(removed.id()).await.unwrap();
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         assert_eq!(syncs.let_go(), 1);
 
         // The shard takes the finished sync before this append.

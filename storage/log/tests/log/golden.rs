@@ -13,8 +13,8 @@ use std::{
 
 use mainstem_env::{Env, Fs, MemFs, OpenMode, SeededRandom};
 use mainstem_log::{
-    Ack, Append, Flush, Label, Labeller, Labels, Log, LogOptions, PartitionSpec, QOS2_HEADER,
-    Qos2Id, SegmentSpec,
+    Ack, Append, Flush, Label, Labeller, Labels, Log, LogOptions, OpenOptions, PartitionSpec,
+    QOS2_HEADER, Qos2Id, SegmentSpec,
     verify::{Finding, verify},
 };
 use mainstem_record::{BatchHeader, Codec, Offset, PartitionId, RecordView, TimestampMs};
@@ -122,7 +122,10 @@ fn qos2_record() -> Append {
 async fn write(fs: &Arc<dyn Fs>) {
     let log = open(fs).await;
     log.set_labels(Arc::new(ByValue));
-    let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+    let partition = log
+        .open_partition(spec(Flush::Always), OpenOptions::default())
+        .await
+        .unwrap();
     let batch = |values: &[&str], at: i64, producer, codec| {
         let records: Vec<_> = values.iter().map(|v| (v.as_bytes().to_vec(), at)).collect();
         append(batch_of(&records, producer, codec))
@@ -154,7 +157,9 @@ async fn write(fs: &Arc<dyn Fs>) {
     let mut other = spec(Flush::Os);
     other.id = partition_id(1);
     other.segments[0].id = segment_spec(2, 0).id;
-    log.open_partition(other).await.unwrap();
+    log.open_partition(other, OpenOptions::default())
+        .await
+        .unwrap();
     log.close().await.unwrap();
 }
 
@@ -231,7 +236,10 @@ fn golden_files_are_read() {
         assert_eq!((summary.segments, summary.sealed), (3, 1));
         assert_eq!(summary.records, VALUES.len() as u64);
         let log = open(&fs).await;
-        let partition = log.open_partition(sealed_spec()).await.unwrap();
+        let partition = log
+            .open_partition(sealed_spec(), OpenOptions::default())
+            .await
+            .unwrap();
         assert_eq!(values(&partition).await, VALUES);
         let is_packed = |label: &[u8]| label == b"packed";
         let hits = partition.matching(Offset(0), is_packed).await.unwrap();
@@ -276,7 +284,11 @@ async fn write_and_die(fs: &Arc<dyn Fs>) -> BTreeMap<PathBuf, Vec<u8>> {
     let log = open_with(fs, with_journal()).await;
     let mut partitions = Vec::new();
     for index in 0..3 {
-        partitions.push(log.open_partition(journalled_spec(index)).await.unwrap());
+        partitions.push(
+            log.open_partition(journalled_spec(index), OpenOptions::default())
+                .await
+                .unwrap(),
+        );
     }
     // While the ring is made, this one is synced in its segment's file.
     let first = ("first", &partitions[2]);
@@ -317,7 +329,10 @@ fn golden_ring_is_written_and_replayed() {
         let log = open_with(&fs, with_journal()).await;
         for index in 0..3 {
             let spec = journalled_spec(index as i32);
-            let partition = log.open_partition(spec).await.unwrap();
+            let partition = log
+                .open_partition(spec, OpenOptions::default())
+                .await
+                .unwrap();
             let own: Vec<_> = match index {
                 2 => vec!["first"],
                 _ => VALUES.into_iter().skip(index).step_by(2).collect(),

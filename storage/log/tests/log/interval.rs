@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_log::{Ack, Flush, Log, LogOptions, Partition, ReplicaAppend, Role};
+use mainstem_log::{Ack, Flush, Log, LogOptions, OpenOptions, Partition, ReplicaAppend, Role};
 use mainstem_record::Offset;
 use mainstem_simulation::{Faults, SimFs, metric_sum};
 use prometheus::Registry;
@@ -100,7 +100,10 @@ impl World {
         let mut spec = spec(flush);
         spec.id = partition_id(index);
         spec.segments = vec![segment_spec(index, 0)];
-        self.log.open_partition(spec).await.unwrap()
+        self.log
+            .open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap()
     }
 
     /// Opens one more partition, which accepts the batches of partition 0 as a follower.
@@ -111,7 +114,10 @@ impl World {
         spec.id = partition_id(PARTITIONS);
         spec.segments = vec![segment];
         spec.role = Role::Follower;
-        self.log.open_partition(spec).await.unwrap()
+        self.log
+            .open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap()
     }
 
     /// Lets that much time pass and everything that it sets off happen.

@@ -3,7 +3,7 @@
 use std::{collections::HashSet, sync::Arc};
 
 use mainstem_env::{Env, MemFs};
-use mainstem_log::{Flush, Log, LogError, LogOptions, Partition};
+use mainstem_log::{Flush, Log, LogError, LogOptions, OpenOptions, Partition};
 use mainstem_record::{PartitionId, TopicId};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
@@ -45,7 +45,10 @@ async fn check(what: Stalled, tail_cache_bytes: usize) {
         let mut spec = spec(Flush::Always);
         spec.id = partition_id(index);
         spec.segments[0].id = segment_spec(100 * index, 0).id;
-        let partition = log.open_partition(spec).await.unwrap();
+        let partition = log
+            .open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap();
         for value in ["a", "b", "c"] {
             put(&partition, value).await;
         }
@@ -101,12 +104,18 @@ fn shard_syncs_its_journal_itself_for_one_waiter_after_the_other_and_for_nobody_
         };
         let registry = prometheus::Registry::new();
         let (log, _events) = Log::start(env, options(), &registry).await.unwrap();
-        let durable = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let durable = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         let mut written = spec(Flush::Os);
         // With two shards, every second partition shares one.
         written.id = partition_id(8);
         written.segments[0].id = segment_spec(900, 0).id;
-        let written = log.open_partition(written).await.unwrap();
+        let written = log
+            .open_partition(written, OpenOptions::default())
+            .await
+            .unwrap();
         // Until there is a journal, and a round of it has been seen.
         while last_journal_sync(&gate).is_none() {
             put(&durable, "a").await;
@@ -151,7 +160,10 @@ fn file_of_a_removed_partition_is_not_closed_by_its_shard() {
         };
         let registry = prometheus::Registry::new();
         let (log, _events) = Log::start(env, options, &registry).await.unwrap();
-        let gone = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let gone = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         put(&gone, "a").await;
         // What the shard has cached of it goes much later.
         log.remove_partition(gone.id()).await.unwrap();
@@ -173,8 +185,14 @@ fn slow_removal_of_a_topic_holds_up_nobody_who_looks_partitions_up() {
         let (log, _events) = started.unwrap();
         let mut kept = spec(Flush::Os);
         kept.id.topic = TopicId(Uuid::from_u128(0xdef));
-        let partition = log.open_partition(kept.clone()).await.unwrap();
-        let gone = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(kept.clone(), OpenOptions::default())
+            .await
+            .unwrap();
+        let gone = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         log.remove_partition(gone.id()).await.unwrap();
         gate.close(Stalled::Removals, vec![gone.id().topic.0.to_string()]);
         let remover = log.clone();
@@ -187,7 +205,7 @@ fn slow_removal_of_a_topic_holds_up_nobody_who_looks_partitions_up() {
         gate.wait_for(1);
         // This changes the partitions, which waits for all who only look.
         assert!(matches!(
-            log.open_partition(kept).await,
+            log.open_partition(kept, OpenOptions::default()).await,
             Err(LogError::AlreadyOpen(_))
         ));
         assert!(log.partition(partition.id()).is_some());
@@ -195,7 +213,10 @@ fn slow_removal_of_a_topic_holds_up_nobody_who_looks_partitions_up() {
         gate.open();
         assert_eq!(removal.await.unwrap().unwrap(), 0);
         // The directory is made again.
-        let again = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let again = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         put(&again, "b").await;
         assert_eq!(values(&again).await, ["b"]);
     });
@@ -210,7 +231,10 @@ fn delayed_deletion_that_has_begun_takes_no_file_of_a_later_opening() {
         let registry = prometheus::Registry::new();
         let started = Log::start(env.clone(), options(), &registry).await;
         let (log, _events) = started.unwrap();
-        let first = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let first = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         put(&first, "a").await;
         let sealed = first.seal_begin().await.unwrap();
         first.seal_commit(segment_spec(7, 1)).await.unwrap();
@@ -231,7 +255,10 @@ fn delayed_deletion_that_has_begun_takes_no_file_of_a_later_opening() {
         gate.open();
         assert!(early.is_err(), "the removal has overtaken the deletion");
         removal.await.unwrap().unwrap();
-        let again = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let again = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         put(&again, "b").await;
         assert_eq!(values(&again).await, ["b"]);
     });

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use mainstem_env::{Env, Fs};
 use mainstem_log::{
-    AppendError, Flush, JournalDamage, Log, LogError, LogEvent, LogOptions, Partition,
+    AppendError, Flush, JournalDamage, Log, LogError, LogEvent, LogOptions, OpenOptions, Partition,
     PartitionSpec,
 };
 use mainstem_record::Codec;
@@ -116,7 +116,11 @@ async fn open(log: &Log, flush: Flush) -> Vec<Partition> {
     for index in 0..PARTITIONS {
         let mut spec = spec_of(index);
         spec.settings.flush = flush;
-        partitions.push(log.open_partition(spec).await.unwrap());
+        partitions.push(
+            log.open_partition(spec, OpenOptions::default())
+                .await
+                .unwrap(),
+        );
     }
     partitions
 }
@@ -287,7 +291,10 @@ async fn warm(fs: &SimFs, count: i32, registry: &Registry) -> (Log, Vec<Partitio
     let (log, _events) = Log::start(env, options, registry).await.unwrap();
     let mut partitions = Vec::new();
     for index in 0..count {
-        let partition = log.open_partition(spec_of(index)).await.unwrap();
+        let partition = log
+            .open_partition(spec_of(index), OpenOptions::default())
+            .await
+            .unwrap();
         while metric(registry, JOURNAL_BYTES) == 0 {
             put(&partition, "warm").await;
         }
@@ -343,7 +350,10 @@ fn ring_never_takes_the_room_that_appends_and_metadata_need() {
         let registry = Registry::new();
         let env = inline_env(Arc::new(fs.clone()));
         let (log, _events) = Log::start(env, options, &registry).await.unwrap();
-        let partition = log.open_partition(spec_of(0)).await.unwrap();
+        let partition = log
+            .open_partition(spec_of(0), OpenOptions::default())
+            .await
+            .unwrap();
         for _ in 0..50 {
             put(&partition, "stored all the same").await;
         }
@@ -432,7 +442,10 @@ pub(crate) async fn only_the_ring_is_left(world: &World) -> (SimFs, usize) {
     let (log, _events) = Log::start(process.env.clone(), options(), &Registry::new())
         .await
         .unwrap();
-    let partition = log.open_partition(spec_of(0)).await.unwrap();
+    let partition = log
+        .open_partition(spec_of(0), OpenOptions::default())
+        .await
+        .unwrap();
     while fs.files(".ring").is_empty() {
         put(&partition, "a").await;
     }
@@ -472,7 +485,10 @@ fn damage_in_the_ring_is_reported_and_shortens_nothing() {
             match flipped {
                 None => {
                     let (log, _events) = started.unwrap();
-                    let partition = log.open_partition(spec_of(0)).await.unwrap();
+                    let partition = log
+                        .open_partition(spec_of(0), OpenOptions::default())
+                        .await
+                        .unwrap();
                     assert!(values(&partition).await.len() >= 6);
                 }
                 // The head: whose it was cannot be told.
@@ -489,7 +505,9 @@ fn damage_in_the_ring_is_reported_and_shortens_nothing() {
                 // The payload: the partition has lost what was acknowledged.
                 Some(_) => {
                     let (log, mut events) = started.unwrap();
-                    log.open_partition(spec_of(0)).await.unwrap();
+                    log.open_partition(spec_of(0), OpenOptions::default())
+                        .await
+                        .unwrap();
                     let event = events.recv().await;
                     assert!(
                         matches!(event, Some(LogEvent::PartitionFailed { .. })),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mainstem_env::Fs;
-use mainstem_log::{Log, LogOptions, Partition};
+use mainstem_log::{Log, LogOptions, OpenOptions, Partition};
 use mainstem_simulation::SimFs;
 
 use crate::{
@@ -31,7 +31,11 @@ async fn open(fs: &SimFs, options: LogOptions) -> (Log, Vec<Partition>) {
     let (log, _events) = start(&fs, options).await;
     let mut partitions = Vec::new();
     for index in 0..PARTITIONS {
-        partitions.push(log.open_partition(spec_of(index)).await.unwrap());
+        partitions.push(
+            log.open_partition(spec_of(index), OpenOptions::default())
+                .await
+                .unwrap(),
+        );
     }
     (log, partitions)
 }

@@ -4,7 +4,7 @@
 use std::{collections::HashSet, io::IoSlice, path::Path, time::Duration};
 
 use mainstem_env::{Fs, OpenMode};
-use mainstem_log::{Log, LogError, LogEvent, Partition, verify::verify};
+use mainstem_log::{Log, LogError, LogEvent, OpenOptions, Partition, verify::verify};
 use mainstem_simulation::{Process, SimFs, World};
 use prometheus::Registry;
 use tokio::sync::mpsc;
@@ -46,21 +46,33 @@ fn ring_that_is_taken_over_has_a_durable_name_before_anything_is_acknowledged() 
             let fs = world.disk();
             let process = world.process(&fs, 0);
             let (log, _events) = start(&process).await;
-            fill(&fs, &log.open_partition(spec_of(0)).await.unwrap()).await;
+            fill(
+                &fs,
+                &log.open_partition(spec_of(0), OpenOptions::default())
+                    .await
+                    .unwrap(),
+            )
+            .await;
             log.close().await.unwrap();
             process.end();
             let fs = fs.process_death();
             let process = world.process(&fs, 1);
             name_again(&fs, &options().dir.join(name));
             let (log, _events) = start(&process).await;
-            let partition = log.open_partition(spec_of(0)).await.unwrap();
+            let partition = log
+                .open_partition(spec_of(0), OpenOptions::default())
+                .await
+                .unwrap();
             for _ in 0..50 {
                 put(&partition, "b").await;
             }
             let acknowledged = values(&partition).await;
             process.end();
             let (log, _events) = start(&world.process(&fs.power_cut(seed), 2)).await;
-            let partition = log.open_partition(spec_of(0)).await.unwrap();
+            let partition = log
+                .open_partition(spec_of(0), OpenOptions::default())
+                .await
+                .unwrap();
             assert_eq!(values(&partition).await, acknowledged, "{seed} {name}");
         });
     }
@@ -79,14 +91,22 @@ async fn fails_twice(world: &World, fs: &SimFs) {
     for incarnation in [1, 2] {
         let process = world.process(fs, incarnation);
         let (log, mut events) = start(&process).await;
-        log.open_partition(spec_of(0)).await.unwrap();
+        log.open_partition(spec_of(0), OpenOptions::default())
+            .await
+            .unwrap();
         let event = events.recv().await;
         assert!(
             matches!(event, Some(LogEvent::PartitionFailed { .. })),
             "{event:?}"
         );
         // Others go on, and use the journal.
-        fill(fs, &log.open_partition(spec_of(1)).await.unwrap()).await;
+        fill(
+            fs,
+            &log.open_partition(spec_of(1), OpenOptions::default())
+                .await
+                .unwrap(),
+        )
+        .await;
         // One has failed.
         let stopped = log.close().await;
         assert!(matches!(stopped, Err(LogError::NotClean)), "{stopped:?}");
@@ -132,7 +152,10 @@ fn ring_with_bytes_of_a_lost_segment_is_kept_and_can_be_put_back() {
             fs.rename(&trash.join(&kept.name), &back).unwrap();
             let process = world.process(&fs, 3);
             let (log, _events) = start(&process).await;
-            let partition = log.open_partition(spec_of(0)).await.unwrap();
+            let partition = log
+                .open_partition(spec_of(0), OpenOptions::default())
+                .await
+                .unwrap();
             assert!(values(&partition).await.len() >= 6);
             assert!(!fs.exists(&back).unwrap(), "it has been replayed");
             put(&partition, "b").await;
@@ -148,7 +171,9 @@ fn trash_is_not_removed_because_the_clock_says_that_it_is_old() {
         let fs = world.disk();
         let process = world.process(&fs, 0);
         let (log, _events) = start(&process).await;
-        log.open_partition(spec_of(0)).await.unwrap();
+        log.open_partition(spec_of(0), OpenOptions::default())
+            .await
+            .unwrap();
         log.close().await.unwrap();
         process.end();
         let process = world.process(&fs, 1);

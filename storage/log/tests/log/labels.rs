@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
 use mainstem_env::{Fs, MemFs, OpenMode};
 use mainstem_log::{
-    CompactOptions, Flush, Label, Labeller, Labels, LogOptions, Partition, SegmentSpec,
-    verify::verify,
+    CompactOptions, Flush, Label, Labeller, Labels, LogOptions, OpenOptions, Partition,
+    SegmentSpec, verify::verify,
 };
 use mainstem_record::{
     BatchBuilder, BatchHeader, BatchOptions, Batches, Codec, Offset, PartitionId, RecordView,
@@ -128,7 +128,10 @@ proptest! {
             let fs: Arc<dyn Fs> = Arc::new(MemFs::new());
             let (log, _events) = start(&fs, small()).await;
             log.set_labels(Arc::new(ByValue));
-            let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+            let partition = log
+                .open_partition(spec(Flush::Os), OpenOptions::default())
+                .await
+                .unwrap();
             let mut segments = 0;
             for (values, packed, sealed) in batches {
                 let records: Vec<_> = values.into_iter().map(|value| (value, 1)).collect();
@@ -165,7 +168,10 @@ proptest! {
 async fn haystack(fs: &Arc<dyn Fs>) -> (mainstem_log::Log, Partition) {
     let (log, _events) = start(fs, small()).await;
     log.set_labels(Arc::new(ByValue));
-    let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+    let partition = log
+        .open_partition(spec(Flush::Always), OpenOptions::default())
+        .await
+        .unwrap();
     for number in 0..200 {
         let value = if number % 90 == 0 {
             b"needle".to_vec()
@@ -229,7 +235,10 @@ fn only_hits_are_read_also_after_a_start() {
         log.close().await.unwrap();
         let (log, _events) = start(&fs, small()).await;
         log.set_labels(Arc::new(ByValue));
-        let partition = log.open_partition(sealed).await.unwrap();
+        let partition = log
+            .open_partition(sealed, OpenOptions::default())
+            .await
+            .unwrap();
         assert_eq!(log.make_dictionaries().await, 0, "it is there");
         let hits = partition.matching(Offset(91), is_needle).await.unwrap();
         let hits = hits.hits().expect("few");
@@ -317,7 +326,10 @@ async fn hit_beside_a_rotten_offset(needle: i64) -> Result<Offset, mainstem_log:
     let fs: Arc<dyn Fs> = Arc::new(MemFs::new());
     let (log, _events) = start(&fs, small()).await;
     log.set_labels(Arc::new(ByValue));
-    let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+    let partition = log
+        .open_partition(spec(Flush::Always), OpenOptions::default())
+        .await
+        .unwrap();
     for number in 0..200 {
         let key = (number + i64::from(number == 90)).to_string();
         let value = [&b"hay"[..], b"needle"][usize::from(number == needle)];

@@ -11,8 +11,8 @@ use std::{
 
 use mainstem_env::{Fs, MemFs};
 use mainstem_log::{
-    Ack, Append, AppendError, Flush, Log, LogError, LogOptions, Partition, PartitionError,
-    QOS2_HEADER, Qos2Id, Read, ReadError,
+    Ack, Append, AppendError, Flush, Log, LogError, LogOptions, OpenOptions, Partition,
+    PartitionError, QOS2_HEADER, Qos2Id, Read, ReadError,
 };
 use mainstem_record::{Codec, Offset, TimestampMs};
 use tokio::sync::Notify;
@@ -35,7 +35,10 @@ fn closing_waits_for_a_journal_that_is_being_created() {
         env.tasks = Arc::new(held.clone());
         let registry = prometheus::Registry::new();
         let (log, _events) = Log::start(env.clone(), options(), &registry).await.unwrap();
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         let ticket = partition.append(append(batch(&["a"]))).await.unwrap();
         ticket.await.unwrap();
         assert_eq!(held.count(), 1);
@@ -63,7 +66,10 @@ fn removal_waits_for_a_seal_that_makes_files() {
         env.tasks = Arc::new(held.clone());
         let registry = prometheus::Registry::new();
         let (log, _events) = Log::start(env.clone(), options(), &registry).await.unwrap();
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         let ticket = partition.append(append(batch(&["a"]))).await.unwrap();
         ticket.await.unwrap();
         partition.seal_begin().await.unwrap();
@@ -88,7 +94,9 @@ fn removal_waits_for_a_seal_that_makes_files() {
         assert_eq!(sealing.await, Ok(Ok(())));
         assert!(matches!(removing.await, Ok(Ok(()))));
         // The next partition of that name finds nothing of the one that was removed.
-        log.open_partition(spec(Flush::Always)).await.unwrap();
+        log.open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         let dir = std::path::Path::new("/log/partitions")
             .join(partition_id(0).topic.0.to_string())
             .join("0");
@@ -101,9 +109,13 @@ fn removed_partition_answers_so_and_leaves_nothing() {
     run(async {
         let fs = memory();
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         assert!(matches!(
-            log.open_partition(spec(Flush::Always)).await,
+            log.open_partition(spec(Flush::Always), OpenOptions::default())
+                .await,
             Err(LogError::AlreadyOpen(_))
         ));
         partition
@@ -135,7 +147,10 @@ fn removed_partition_answers_so_and_leaves_nothing() {
         };
         assert_eq!(partition.read(read).await, Err(ReadError::Removed));
         assert!(log.partition(partition_id(0)).is_none());
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         assert_eq!(partition.ends().log_end, Offset(0));
     });
 }
@@ -149,12 +164,16 @@ fn directories_that_nobody_knows_are_moved_aside() {
             for index in 0..3 {
                 let mut spec = spec(Flush::Os);
                 spec.id = partition_id(index);
-                log.open_partition(spec).await.unwrap();
+                log.open_partition(spec, OpenOptions::default())
+                    .await
+                    .unwrap();
             }
             log.close().await.unwrap();
         }
         let (log, _events) = start(&fs, options()).await;
-        log.open_partition(spec(Flush::Os)).await.unwrap();
+        log.open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         let known = HashSet::from([partition_id(1)]);
         assert_eq!(log.remove_unknown(&known).await.unwrap(), 1);
         assert_eq!(log.remove_unknown(&known).await.unwrap(), 0);
@@ -175,7 +194,10 @@ fn appends_wait_through_a_seal_in_order_and_go_to_the_next_segment() {
     run(async {
         let fs = memory();
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         partition
             .append(append(batch(&["a"])))
             .await
@@ -211,7 +233,10 @@ fn empty_segments_leave_no_trace_and_only_what_is_below_the_start_is_dropped() {
     run(async {
         let fs = memory();
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         let put = async || {
             let ticket = partition.append(append(batch(&["a"]))).await.unwrap();
             ticket.await.unwrap();
@@ -271,7 +296,10 @@ fn partition_without_an_active_segment_waits_for_one() {
         let (log, _events) = start(&fs, options()).await;
         let mut empty = spec(Flush::Always);
         empty.segments.clear();
-        let partition = log.open_partition(empty).await.unwrap();
+        let partition = log
+            .open_partition(empty, OpenOptions::default())
+            .await
+            .unwrap();
         let ticket = partition.append(append(batch(&["a"]))).await.unwrap();
         assert_eq!(
             partition.seal_begin().await.err(),
@@ -287,7 +315,10 @@ fn errors_of_sequence_hit_their_own_append_only() {
     run(async {
         let fs = memory();
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         let from = |sequence| {
             let records = [(b"v".to_vec(), 1)];
             append(batch_of(&records, Some((7, 1, sequence)), Codec::None))
@@ -328,7 +359,10 @@ fn records_of_many_clients_become_one_marked_batch_and_qos2_repeats_do_not() {
     run(async {
         let fs = memory();
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         let publish = |sequence: u64| {
             let id = Qos2Id {
                 session: [4; 16],
@@ -368,7 +402,10 @@ fn change_of_flush_policy_takes_nothing_back_and_holds_for_what_follows() {
     run(async {
         let fs = memory();
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         partition
             .append(append(batch(&["a"])))
             .await
@@ -406,7 +443,10 @@ fn malformed_batches_are_refused() {
     run(async {
         let fs = memory();
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         let whole = batch(&["a"]);
         let longer = [&whole[..], &[0]].concat();
         for bad in [
@@ -442,7 +482,10 @@ async fn sealed_and_active() -> (Partition, Held) {
     };
     let registry = prometheus::Registry::new();
     let (log, _events) = Log::start(env, options, &registry).await.unwrap();
-    let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+    let partition = log
+        .open_partition(spec(Flush::Os), OpenOptions::default())
+        .await
+        .unwrap();
     let ticket = partition.append(append(batch(&["a"]))).await.unwrap();
     ticket.await.unwrap();
     partition.seal_begin().await.unwrap();
@@ -509,7 +552,10 @@ fn removed_partition_leaves_the_tail_cache() {
             let text = prometheus::TextEncoder::new().encode_to_string(&registry.gather());
             text.unwrap().contains("mainstem_log_tail_cache_bytes 0\n")
         };
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         let ticket = partition.append(append(batch(&["a"]))).await.unwrap();
         ticket.await.unwrap();
         assert!(!is_cache_empty());

@@ -5,7 +5,8 @@ use std::{path::PathBuf, sync::Arc};
 
 use mainstem_env::{Fs, MemFs, RealFs};
 use mainstem_log::{
-    DamageKind, Flush, Log, LogEvent, LogOptions, Partition, PartitionSpec, Read, ReadError,
+    DamageKind, Flush, Log, LogEvent, LogOptions, OpenOptions, Partition, PartitionSpec, Read,
+    ReadError,
     verify::{Severity, verify},
 };
 use mainstem_record::Offset;
@@ -28,7 +29,10 @@ fn path(options: &LogOptions, segment: i32) -> PathBuf {
 
 /// Two sealed segments of one record each, and an active one with a third record.
 async fn three_segments(log: &Log) -> Partition {
-    let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+    let partition = log
+        .open_partition(spec(Flush::Always), OpenOptions::default())
+        .await
+        .unwrap();
     for number in 0..3 {
         put(&partition).await;
         if number < 2 {
@@ -117,7 +121,10 @@ fn sealed_file_that_cannot_be_opened_costs_its_own_range_only() {
         assert!(!named.is_empty(), "{instead:?}: verify names it");
         run(async {
             let (log, _events) = start(&fs, options.clone()).await;
-            let partition = log.open_partition(known_spec()).await.unwrap();
+            let partition = log
+                .open_partition(known_spec(), OpenOptions::default())
+                .await
+                .unwrap();
             for (offset, readable) in [(0, true), (1, false), (2, true)] {
                 let found = is_readable(&partition, offset).await;
                 assert_eq!(found, readable, "{instead:?}: {offset}");

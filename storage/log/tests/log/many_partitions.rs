@@ -8,7 +8,7 @@ use std::{
 };
 
 use mainstem_env::{Fs, MemFs};
-use mainstem_log::{Flush, Log, Partition, PartitionSpec};
+use mainstem_log::{Flush, Log, OpenOptions, Partition, PartitionSpec};
 use mainstem_record::Offset;
 use mainstem_simulation::SimFs;
 
@@ -19,7 +19,9 @@ async fn open(log: &Log, index: i32) -> Partition {
         id: partition_id(index),
         ..spec(Flush::Always)
     };
-    log.open_partition(spec).await.unwrap()
+    log.open_partition(spec, OpenOptions::default())
+        .await
+        .unwrap()
 }
 
 async fn put(partition: &Partition) {
@@ -115,14 +117,18 @@ fn opening_a_moved_partition_rewrites_the_checkpoint_only_after_a_removal() {
         };
 
         let before = checkpoint();
-        log.open_partition(moved(1)).await.unwrap();
+        log.open_partition(moved(1), OpenOptions::default())
+            .await
+            .unwrap();
         assert_eq!(checkpoint(), before);
 
         // The journal names the segment of the removed partition.
         log.remove_partition(journalled.id()).await.unwrap();
         settle().await;
         let before = checkpoint();
-        log.open_partition(moved(0)).await.unwrap();
+        log.open_partition(moved(0), OpenOptions::default())
+            .await
+            .unwrap();
         assert_ne!(checkpoint(), before);
     });
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mainstem_env::{MemFs, Memory, MemoryKind};
-use mainstem_log::{Flush, Log, LogOptions};
+use mainstem_log::{Flush, Log, LogOptions, OpenOptions};
 
 use crate::{
     clock::SharedClock,
@@ -27,7 +27,10 @@ fn busy_shard_uses_the_tail_cache_of_idle_ones_until_its_batches_are_old() {
         };
         let registry = prometheus::Registry::new();
         let (log, _events) = Log::start(env, options, &registry).await.unwrap();
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         let caches = memory.share(MemoryKind::Cache);
 
         let value = "v".repeat(10_000);
@@ -60,7 +63,10 @@ fn tail_cache_keeps_to_the_budget_and_shrinks_without_an_append() {
         };
         let registry = prometheus::Registry::new();
         let (log, _events) = Log::start(env, options, &registry).await.unwrap();
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         let caches = memory.share(MemoryKind::Cache);
         let value = "v".repeat(10_000);
         for _ in 0..200 {

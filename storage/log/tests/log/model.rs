@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, io, time::Duration};
 
 use bytes::Bytes;
 use mainstem_log::{
-    Ack, Append, AppendError, Commit, Flush, Log, LogOptions, Partition, PartitionSpec,
-    QOS2_HEADER, Qos2Id, Role, SegmentSpec,
+    Ack, Append, AppendError, Commit, Flush, Log, LogOptions, OpenOptions, Partition,
+    PartitionSpec, QOS2_HEADER, Qos2Id, Role, SegmentSpec,
 };
 use mainstem_record::{Codec, Offset, TimestampMs};
 use mainstem_simulation::{self as simulation, Dice, Faults, Process, Seeds, SimFs, run};
@@ -530,7 +530,10 @@ async fn open(process: &Process, options: &LogOptions, spec: PartitionSpec) -> (
     let registry = prometheus::Registry::new();
     let started = Log::start(process.env.clone(), options.clone(), &registry);
     let (log, mut events) = started.await.unwrap();
-    let partition = log.open_partition(spec).await.unwrap();
+    let partition = log
+        .open_partition(spec, OpenOptions::default())
+        .await
+        .unwrap();
     // Nothing in here damages what was synced.
     assert!(events.try_recv().is_err());
     (log, partition)

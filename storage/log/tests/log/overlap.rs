@@ -4,7 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use mainstem_env::{Env, Fs};
 use mainstem_log::{
-    Ack, Append, AppendError, AppendTicket, Flush, Log, LogOptions, Partition, SyncOverlap,
+    Ack, Append, AppendError, AppendTicket, Flush, Log, LogOptions, OpenOptions, Partition,
+    SyncOverlap,
 };
 use mainstem_simulation::{Faults, SimFs};
 use prometheus::Registry;
@@ -45,7 +46,10 @@ impl Rig {
         let (log, _events) = Log::start(env.clone(), options, &Registry::new())
             .await
             .unwrap();
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
 
         while gate.journal_syncs.lock().is_empty() {
             put(&partition, "warm").await;
@@ -208,7 +212,10 @@ async fn assert_replays_only_what_was_acknowledged(rig: &Rig, left: SimFs) {
 
     let left: Arc<dyn Fs> = Arc::new(left);
     let (log, mut events) = start(&left, options()).await;
-    let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+    let partition = log
+        .open_partition(spec(Flush::Always), OpenOptions::default())
+        .await
+        .unwrap();
     assert!(events.try_recv().is_err(), "nothing acknowledged is lost");
     assert_eq!(values(&partition).await, vec!["warm"; rig.synced as usize]);
 }

@@ -3,7 +3,7 @@
 use std::{io::IoSlice, path::Path, sync::Arc};
 
 use mainstem_env::{File, Fs, MemFs, OpenMode, RealFs};
-use mainstem_log::{Chunk, Flush, Log, LogOptions, Partition, Read};
+use mainstem_log::{Chunk, Flush, Log, LogOptions, OpenOptions, Partition, Read};
 use mainstem_record::Offset;
 
 use crate::support::{
@@ -34,7 +34,10 @@ impl Stored {
         };
         let registry = prometheus::Registry::new();
         let (log, _events) = Log::start(env, options, &registry).await.unwrap();
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         let segments = [segment_spec(0, 0), segment_spec(1, END / 2)];
         for number in 0..2 * BATCHES {
             if number == BATCHES {

@@ -4,8 +4,8 @@ use std::{path::Path, sync::Arc};
 
 use mainstem_env::Fs;
 use mainstem_log::{
-    Ack, Append, AppendError, Commit, Flush, Log, LogEvent, Partition, PartitionSpec, QOS2_HEADER,
-    Qos2Id, Read, ReadError, Role, SegmentSpec, verify::verify,
+    Ack, Append, AppendError, Commit, Flush, Log, LogEvent, OpenOptions, Partition, PartitionSpec,
+    QOS2_HEADER, Qos2Id, Read, ReadError, Role, SegmentSpec, verify::verify,
 };
 use mainstem_record::{Codec, LeaderEpoch, Offset, TimestampMs};
 use mainstem_simulation::SimFs;
@@ -41,7 +41,10 @@ impl Node {
     async fn start(fs: SimFs, chain: PartitionSpec) -> Self {
         let shared: Arc<dyn Fs> = Arc::new(fs.clone());
         let (log, events) = start(&shared, options()).await;
-        let partition = log.open_partition(chain.clone()).await.unwrap();
+        let partition = log
+            .open_partition(chain.clone(), OpenOptions::default())
+            .await
+            .unwrap();
         Self {
             log,
             partition,

@@ -3,7 +3,7 @@
 use std::{io::IoSlice, path::PathBuf, sync::Arc};
 
 use mainstem_env::{Fs, MemFs, OpenMode};
-use mainstem_log::{Chunk, Flush, Log, LogOptions, Partition, Read, ReadError};
+use mainstem_log::{Chunk, Flush, Log, LogOptions, OpenOptions, Partition, Read, ReadError};
 use mainstem_record::Offset;
 
 use crate::{
@@ -31,7 +31,10 @@ async fn three_segments(tail_cache_bytes: usize) -> (Log, Partition, Held) {
     };
     let registry = prometheus::Registry::new();
     let (log, _events) = Log::start(env, options, &registry).await.unwrap();
-    let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+    let partition = log
+        .open_partition(spec(Flush::Os), OpenOptions::default())
+        .await
+        .unwrap();
     for number in 0..3 {
         for offset in 0..BATCHES {
             let text = format!("{}", i64::from(number) * BATCHES + offset);
@@ -149,7 +152,10 @@ fn batch_whose_number_of_records_is_spoilt_is_not_passed_over() {
                 ..options()
             };
             let (log, _events) = start(&fs, options).await;
-            let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+            let partition = log
+                .open_partition(spec(Flush::Os), OpenOptions::default())
+                .await
+                .unwrap();
             for text in ["first", "second", "third"] {
                 let ticket = partition.append(append(batch(&[text]))).await.unwrap();
                 ticket.await.unwrap();
@@ -198,7 +204,10 @@ fn old_batches_take_at_most_a_quarter_of_the_tail_cache() {
         };
         let registry = prometheus::Registry::new();
         let (log, _events) = Log::start(env, options, &registry).await.unwrap();
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         let value = "v".repeat(1000);
         let put = async || {
             let ticket = partition.append(append(batch(&[&value]))).await.unwrap();

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstem_env::Fs;
 use mainstem_log::{
-    Append, Flush, Log, LogEvent, LogOptions, Partition, PartitionFailure, PartitionSpec, Read,
-    ReadError, SegmentSpec,
+    Append, Flush, Log, LogEvent, LogOptions, OpenOptions, Partition, PartitionFailure,
+    PartitionSpec, Read, ReadError, SegmentSpec,
 };
 use mainstem_record::{Codec, Offset, TimestampMs};
 use mainstem_simulation::SimFs;
@@ -38,7 +38,10 @@ async fn open(
 ) -> (Log, Partition, mpsc::Receiver<LogEvent>) {
     let fs: Arc<dyn Fs> = Arc::new(fs.clone());
     let (log, events) = start(&fs, options).await;
-    let partition = log.open_partition(spec).await.unwrap();
+    let partition = log
+        .open_partition(spec, OpenOptions::default())
+        .await
+        .unwrap();
     (log, partition, events)
 }
 
@@ -95,7 +98,9 @@ fn many_partitions_together_leave_little_to_scan() {
         };
         let (log, _, _events) = open(&fs, options.clone(), spec_of(0)).await;
         for index in 1..20 {
-            log.open_partition(spec_of(index)).await.unwrap();
+            log.open_partition(spec_of(index), OpenOptions::default())
+                .await
+                .unwrap();
         }
         for number in 0..40 {
             for partition in log.partitions() {
@@ -105,7 +110,9 @@ fn many_partitions_together_leave_little_to_scan() {
         let bytes: u64 = log.partitions().iter().map(Partition::size_bytes).sum();
         let (log, _, _events) = open(&fs.process_death(), options.clone(), spec_of(0)).await;
         for index in 1..20 {
-            log.open_partition(spec_of(index)).await.unwrap();
+            log.open_partition(spec_of(index), OpenOptions::default())
+                .await
+                .unwrap();
         }
         // Each shard has half of the bound, and goes past it by what is under way.
         let scanned = log.scanned_bytes();

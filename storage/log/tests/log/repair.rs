@@ -8,7 +8,9 @@ use std::{
 };
 
 use mainstem_env::{Fs, MemFs, OpenMode};
-use mainstem_log::{CompactError, CompactOptions, Flush, Log, LogOptions, Partition, ReadError};
+use mainstem_log::{
+    CompactError, CompactOptions, Flush, Log, LogOptions, OpenOptions, Partition, ReadError,
+};
 use mainstem_record::{Codec, Offset, TimestampMs};
 
 use crate::support::{
@@ -31,7 +33,10 @@ fn path() -> PathBuf {
 /// A log with one sealed segment, and the segment's bytes.
 async fn sealed(fs: &Arc<dyn Fs>, keeps_parity: bool) -> (Log, Partition, Vec<u8>) {
     let (log, _events) = start(fs, options()).await;
-    let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+    let partition = log
+        .open_partition(spec(Flush::Always), OpenOptions::default())
+        .await
+        .unwrap();
     partition.keep_parity(keeps_parity);
     for number in 0..BATCHES {
         let value = vec![number as u8; VALUE_BYTES];
@@ -186,7 +191,10 @@ fn index_file_and_segment_are_mended_after_the_next_start() {
         let mut spec = spec(Flush::Always);
         spec.segments[0].end = Some(Offset(BATCHES));
         spec.segments.push(segment_spec(1, BATCHES));
-        let partition = log.open_partition(spec).await.unwrap();
+        let partition = log
+            .open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap();
         partition.keep_parity(true);
         assert_eq!(log.make_parities().await, 1);
         assert!(fs.read(&index_path, 1 << 24).unwrap() == index);
@@ -201,7 +209,10 @@ fn damage_that_is_older_than_the_digest_is_told_and_nobody_waits_for_its_mend() 
     run(async {
         let fs: Arc<dyn Fs> = Arc::new(MemFs::new());
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         let written = async |partition: &Partition| {
             let batch = batch_of(&[(vec![7; 500], 1)], None, Codec::None);
             let appended = partition.append(append(batch)).await.unwrap();
@@ -214,7 +225,10 @@ fn damage_that_is_older_than_the_digest_is_told_and_nobody_waits_for_its_mend() 
         let bytes = fs.read(&path(), 1 << 24).unwrap();
         flip(&*fs, &bytes, 300);
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         partition.keep_parity(true);
         written(&partition).await;
         partition.seal_begin().await.unwrap();
@@ -241,7 +255,10 @@ fn parity_follows_a_seal_soon_and_any_other_cause_at_the_next_tick() {
         };
         let registry = prometheus::Registry::new();
         let (log, _events) = Log::start(env.clone(), options, &registry).await.unwrap();
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         for (number, is_kept_at_seal) in [(1, true), (2, false)] {
             partition.keep_parity(is_kept_at_seal);
             let appended = partition.append(append(batch(&["a"]))).await.unwrap();

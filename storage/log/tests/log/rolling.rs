@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use mainstem_env::{Fs, MemFs};
-use mainstem_log::{Flush, LogEvent, PartitionSettings, RollReason};
+use mainstem_log::{Flush, LogEvent, OpenOptions, PartitionSettings, RollReason};
 use mainstem_record::Offset;
 
 use crate::support::{append, batch, options, partition_id, run, segment_spec, spec, start};
@@ -19,7 +19,10 @@ fn wish_to_roll_is_told_once_per_segment() {
         let (log, mut events) = start(&fs, options()).await;
         let mut spec = spec(Flush::Os);
         spec.settings.segment_bytes = 3 * batch(&["a"]).len() as u64;
-        let partition = log.open_partition(spec).await.unwrap();
+        let partition = log
+            .open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap();
         for _ in 0..3 {
             assert!(events.try_recv().is_err());
             partition
@@ -56,7 +59,10 @@ fn segment_does_not_grow_above_its_size_while_the_roll_is_under_way() {
         let size = batch(&["a"]).len() as u64;
         spec.settings.segment_bytes = 3 * size + 1;
         let settings = spec.settings;
-        let partition = log.open_partition(spec).await.unwrap();
+        let partition = log
+            .open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap();
         let mut tickets = VecDeque::new();
         for _ in 0..12 {
             let ticket = partition.append(append(batch(&["a"]))).await.unwrap();

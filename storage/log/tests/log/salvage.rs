@@ -50,7 +50,7 @@ async fn open_with(
         ..options()
     };
     let (log, _events) = start(&fs, options).await;
-    let partition = log.open_partition_with(spec, open).await?;
+    let partition = log.open_partition(spec, open).await?;
     Ok((log, partition))
 }
 
@@ -276,7 +276,10 @@ fn missing_journal_is_a_loss_after_an_unclean_shutdown() {
         let disk = SimFs::new();
         let fs: Arc<dyn Fs> = Arc::new(disk.clone());
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         // The journal is made in the background, once appends ask for it.
         for _ in 0..100 {
             let ticket = partition.append(append(batch(&["a"]))).await.unwrap();

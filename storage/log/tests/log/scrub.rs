@@ -3,7 +3,7 @@
 use std::{io::IoSlice, path::PathBuf, sync::Arc};
 
 use mainstem_env::{Fs, MemFs, OpenMode};
-use mainstem_log::{Flush, LogEvent, Partition, Read, ReadError, SegmentSpec};
+use mainstem_log::{Flush, LogEvent, OpenOptions, Partition, Read, ReadError, SegmentSpec};
 use mainstem_record::{Codec, Offset};
 
 use crate::support::{
@@ -45,7 +45,10 @@ fn damaged_chunk_is_told_with_its_batches_and_the_rest_is_served() {
     run(async {
         let fs: Arc<dyn Fs> = Arc::new(MemFs::new());
         let (log, mut events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         sealed_segment(&partition).await;
         assert_eq!(log.scrub().await, 0);
         assert!(events.try_recv().is_err());
@@ -97,7 +100,10 @@ fn pass_that_was_interrupted_goes_on_where_it_was() {
         let fs: Arc<dyn Fs> = Arc::new(MemFs::new());
         {
             let (log, _events) = start(&fs, options()).await;
-            let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+            let partition = log
+                .open_partition(spec(Flush::Always), OpenOptions::default())
+                .await
+                .unwrap();
             sealed_segment(&partition).await;
             log.close().await.unwrap();
             assert_eq!(log.scrub().await, 0, "a closed log is left alone");
@@ -119,7 +125,9 @@ fn pass_that_was_interrupted_goes_on_where_it_was() {
         let mut sealed = spec(Flush::Always);
         sealed.segments[0].end = Some(Offset(BATCHES));
         sealed.segments.push(segment_spec(1, BATCHES));
-        log.open_partition(sealed).await.unwrap();
+        log.open_partition(sealed, OpenOptions::default())
+            .await
+            .unwrap();
         assert_eq!(log.scrub().await, 0, "it goes on behind that segment");
         assert_eq!(log.scrub().await, 1, "the next pass begins at the start");
     });

@@ -3,7 +3,7 @@
 use std::{fmt, path::Path, sync::Arc};
 
 use mainstem_env::{Fs, MemFs};
-use mainstem_log::{AppendError, Flush, Log, LogOptions, Partition};
+use mainstem_log::{AppendError, Flush, Log, LogOptions, OpenOptions, Partition};
 use mainstem_record::Codec;
 use mainstem_simulation::{Faults, SimFs};
 use parking_lot::Mutex;
@@ -98,7 +98,11 @@ impl World {
             let mut spec = spec(Flush::Os);
             spec.id = partition_id(index);
             spec.segments[0] = segment_spec(index, 0);
-            partitions.push(log.open_partition(spec).await.unwrap());
+            partitions.push(
+                log.open_partition(spec, OpenOptions::default())
+                    .await
+                    .unwrap(),
+            );
         }
         Self {
             fs,
@@ -306,7 +310,11 @@ fn appends_do_not_pass_the_limit_between_two_looks() {
         for index in 0..8 {
             let mut spec = spec(Flush::Os);
             spec.id = partition_id(index);
-            partitions.push(log.open_partition(spec).await.unwrap());
+            partitions.push(
+                log.open_partition(spec, OpenOptions::default())
+                    .await
+                    .unwrap(),
+            );
         }
         let batch = batch(&[&"x".repeat(1000)]);
         let mut refused = 0;

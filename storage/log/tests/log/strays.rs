@@ -9,7 +9,7 @@ use std::{
 };
 
 use mainstem_env::{Fs, RealFs};
-use mainstem_log::{Flush, LogOptions, verify::Problem};
+use mainstem_log::{Flush, LogOptions, OpenOptions, verify::Problem};
 use mainstem_record::Offset;
 use mainstem_simulation::SimFs;
 
@@ -32,7 +32,10 @@ impl Used {
         };
         run(async {
             let (log, _events) = start(&real(), options.clone()).await;
-            let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+            let partition = log
+                .open_partition(spec(Flush::Always), OpenOptions::default())
+                .await
+                .unwrap();
             for value in ["a", "b"] {
                 let ticket = partition.append(append(batch(&[value]))).await.unwrap();
                 ticket.await.unwrap();
@@ -174,7 +177,10 @@ fn segment_goes_without_a_moment_that_looks_like_a_loss() {
         let fs: Arc<dyn Fs> = Arc::new(disk.clone());
         run(async {
             let (log, _events) = start(&fs, options()).await;
-            let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+            let partition = log
+                .open_partition(spec(Flush::Always), OpenOptions::default())
+                .await
+                .unwrap();
             for number in 0..3 {
                 let ticket = partition.append(append(batch(&["a"]))).await.unwrap();
                 ticket.await.unwrap();
@@ -204,7 +210,10 @@ fn running_node_is_not_called_damaged() {
     };
     let churn = async {
         let (log, _events) = start(&real(), options.clone()).await;
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         for number in 1..=ROUNDS {
             let ticket = partition.append(append(batch(&["a"]))).await.unwrap();
             ticket.await.unwrap();

@@ -3,7 +3,7 @@
 use std::{io::IoSlice, sync::Arc};
 
 use mainstem_env::{Fs, MemFs, OpenMode};
-use mainstem_log::{Ack, Append, BACKDATE_BIT, Flush, LogOptions, ReadError, Sought};
+use mainstem_log::{Ack, Append, BACKDATE_BIT, Flush, LogOptions, OpenOptions, ReadError, Sought};
 use mainstem_record::{AGE_HEADER, Codec, Offset, TimestampMs, TimestampType};
 
 use crate::support::{
@@ -19,7 +19,10 @@ fn timestamps_are_found_exactly_inside_compressed_batches() {
             ..options()
         };
         let (log, _events) = start(&fs, options).await;
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         let mut all: Vec<i64> = Vec::new();
         let codecs = [
             Codec::None,
@@ -75,7 +78,10 @@ fn backdated_records_are_found_by_timestamp_and_by_arrival() {
     run(async {
         let fs: Arc<dyn Fs> = Arc::new(MemFs::new());
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         for (arrival, age) in [(1000, "900"), (2000, "1700"), (3000, "2800")] {
             let record = Append::Record {
                 record: encoded(b"v", &[(AGE_HEADER.as_bytes(), Some(age.as_bytes()))]),
@@ -117,7 +123,10 @@ fn time_of_append_is_stamped_and_told() {
         let (log, _events) = start(&fs, options()).await;
         let mut spec = spec(Flush::Os);
         spec.settings.timestamp_type = TimestampType::LogAppendTime;
-        let partition = log.open_partition(spec).await.unwrap();
+        let partition = log
+            .open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap();
         let records = [(b"a".to_vec(), 5), (b"b".to_vec(), 6)];
         let ticket = partition
             .append(append(batch_of(&records, None, Codec::None)))
@@ -144,7 +153,10 @@ fn damage_in_the_header_of_a_batch_that_is_passed_over_is_an_error() {
     run(async {
         let fs: Arc<dyn Fs> = Arc::new(MemFs::new());
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         for stamp in [1 << 40, 2 << 40] {
             let batch = batch_of(&[(b"v".to_vec(), stamp)], None, Codec::None);
             let ticket = partition.append(append(batch)).await.unwrap();

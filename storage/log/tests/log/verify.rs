@@ -11,7 +11,7 @@ use std::{
 
 use mainstem_env::{Fs, MemFs, OpenMode};
 use mainstem_log::{
-    Flush, Partition,
+    Flush, OpenOptions, Partition,
     verify::{DumpOptions, Finding, Problem, Severity, Summary, dump, verify},
 };
 use mainstem_record::{Batches, Codec, Offset, PartitionId};
@@ -38,7 +38,10 @@ async fn fill(partition: &Partition, first: i32) {
 fn used(fs: &Arc<dyn Fs>, cleanly: bool) {
     run(async {
         let (log, _events) = start(fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         fill(&partition, 0).await;
         let info = partition.seal_begin().await.unwrap();
         let next = segment_spec(0, info.end.0);
@@ -254,7 +257,10 @@ fn recovery_point_with_another_end_is_named_and_not_believed() {
                 id: segment_spec(1, 0).id,
                 ..segment_spec(0, 3 * BATCHES as i64)
             });
-            let partition = log.open_partition(spec).await.unwrap();
+            let partition = log
+                .open_partition(spec, OpenOptions::default())
+                .await
+                .unwrap();
             assert_eq!(partition.ends().log_end, Offset(6 * BATCHES as i64));
         });
     }

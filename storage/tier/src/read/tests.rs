@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstem_log::{
-    Ack, Append, BACKDATE_BIT, Commit, Flush, Log, LogOptions, Partition, PartitionSettings,
-    PartitionSpec, Read, Role, SegmentSpec, Sought,
+    Ack, Append, BACKDATE_BIT, Commit, Flush, Log, LogOptions, OpenOptions, Partition,
+    PartitionSettings, PartitionSpec, Read, Role, SegmentSpec, Sought,
 };
 use mainstem_record::{
     AGE_HEADER, BatchBuilder, Batches, Codec, EncodedRecord, LeaderEpoch, Offset, SegmentId,
@@ -55,7 +55,9 @@ async fn open(log: &Log) -> Partition {
         },
         role: Role::Leader(Commit::Own),
     };
-    log.open_partition(spec).await.unwrap()
+    log.open_partition(spec, OpenOptions::default())
+        .await
+        .unwrap()
 }
 
 /// `segments` has the size and the timestamp of each record.

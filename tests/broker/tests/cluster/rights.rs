@@ -143,7 +143,14 @@ async fn cluster_calls(broker: &Broker, who: &Caller) -> Vec<Option<ErrorCode>> 
     let banned = || BanTarget::User("banned".into());
     vec![
         code(&broker.unregister(who, BrokerId(9)).await),
-        code(&start_restore(broker.core(), None, who, [].into())),
+        code(&start_restore(
+            broker.core(),
+            None,
+            who,
+            [].into(),
+            false,
+            None,
+        )),
         transactions
             .abort_hanging(who, PRODUCER, 0, &ids)
             .await

@@ -4,6 +4,7 @@
 use std::{path::PathBuf, sync::OnceLock};
 
 use mainstem_env::Fs;
+use mainstem_log::OpenOptions;
 use mainstem_record::Offset;
 use mainstem_simulation::{SimFs, World};
 
@@ -157,7 +158,7 @@ impl Base {
             let log = start(&world, &disk, 0).await.expect("a new log");
             let first = segment(0, Offset(0), None);
             let partition = log
-                .open_partition(spec(vec![first]))
+                .open_partition(spec(vec![first]), OpenOptions::default())
                 .await
                 .expect("a new partition");
             for number in 0..BATCHES {
@@ -260,7 +261,10 @@ mod tests {
                 segment(0, Offset(0), Some(base.end)),
                 segment(1, base.end, None),
             ];
-            let partition = log.open_partition(spec(chain)).await.expect("it opens");
+            let partition = log
+                .open_partition(spec(chain), OpenOptions::default())
+                .await
+                .expect("it opens");
             partition.ends().committed_end
         })
     }

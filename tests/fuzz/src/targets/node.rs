@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use mainstem_log::{
     Ack, Append, Commit, CompactOptions, Flush, Label, Labeller, Labels, Log, LogOptions, Lookup,
-    Partition, PartitionSettings, PartitionSpec, Read, Role, SegmentSpec,
+    OpenOptions, Partition, PartitionSettings, PartitionSpec, Read, Role, SegmentSpec,
     verify::{DumpOptions, Finding, Severity, dump, verify},
 };
 use mainstem_record::{
@@ -206,7 +206,10 @@ pub(super) async fn use_it(
         }
     };
     let chain = vec![segment(0, Offset(0), Some(end)), segment(1, end, None)];
-    let partition = match log.open_partition(spec(chain)).await {
+    let partition = match log
+        .open_partition(spec(chain), OpenOptions::default())
+        .await
+    {
         Ok(partition) => partition,
         Err(error) => {
             assert!(

@@ -98,26 +98,13 @@ struct Restore {
 }
 
 /// Starts a restore of the named topics, or of all topics if `names` is empty. With `force`, the
-/// restore takes the store over without watching for an owner that still runs.
+/// restore takes the store over without watching for an owner that still runs. `offset_gap` is the
+/// gap that an operator may have chosen.
 ///
 /// # Errors
-/// Fails if tiered storage is off, or if a restore is already running at this node.
+/// Fails if tiered storage is off, if a restore is already running at this node, or as
+/// [`OffsetGap::checked`].
 pub fn start_restore(
-    core: &Arc<Core>,
-    permit: Permit<op::Alter, Cluster>,
-    audit: AuditChange,
-    names: BTreeSet<String>,
-    force: bool,
-    loses_topics: LosesTopics,
-) -> Result<RestoreStatus, TopicError> {
-    start_restore_with_gap(core, permit, audit, names, force, loses_topics, None)
-}
-
-/// Like [`start_restore`], with the `offset_gap` that an operator may have chosen.
-///
-/// # Errors
-/// As [`start_restore`] and [`OffsetGap::checked`].
-pub fn start_restore_with_gap(
     core: &Arc<Core>,
     _: Permit<op::Alter, Cluster>,
     audit: AuditChange,

@@ -9,7 +9,7 @@
 
 use std::sync::atomic::Ordering;
 
-use mainstem_broker_mapping::{Encode, encode_stored_into, sparkplug};
+use mainstem_broker_mapping::{Encode, encode_into, sparkplug};
 use mainstem_broker_mqtt_base::{Publish, PublishError};
 use mainstem_broker_mqtt_retained::Candidate;
 use mainstem_broker_security::PublishKind;
@@ -138,7 +138,7 @@ impl Session {
                 qos2: None,
                 age_ms,
             };
-            if !own.takes(encode_stored_into(format, &message, stored, records))
+            if !own.takes(encode_into(format, &message, stored, records))
                 || records.size_bytes() > BURST_BYTES_MAX
             {
                 records.pop();

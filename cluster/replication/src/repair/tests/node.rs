@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_log::{
-    Ack, Append, AppendTicket, Commit, Flush, Log, LogOptions, Moved, Partition, PartitionSettings,
-    PartitionSpec, ReplicaAppend, Role, SegmentSpec,
+    Ack, Append, AppendTicket, Commit, Flush, Log, LogOptions, Moved, OpenOptions, Partition,
+    PartitionSettings, PartitionSpec, ReplicaAppend, Role, SegmentSpec,
 };
 use mainstem_metadata::{
     AlterIsr, Command, Image, NewSegment, NextSegment, PartitionRecord, RemoveCopy, SealAndOpen,
@@ -208,23 +208,26 @@ impl Node {
             1 => Role::Leader(Commit::Own),
             _ => Role::Follower,
         };
-        let opened = log.open_partition(PartitionSpec {
-            id: partition(),
-            name: partition().into(),
-            log_start: Offset(0),
-            tier_end: Offset(0),
-            segments: segments
-                .map(|segment| spec(segment, held(segment)))
-                .collect(),
-            settings: PartitionSettings {
-                flush: Flush::Os,
-                segment_bytes: 1 << 30,
-                segment_ms: i64::MAX,
-                timestamp_type: TimestampType::CreateTime,
-                compression: mainstem_record::Codec::None.into(),
+        let opened = log.open_partition(
+            PartitionSpec {
+                id: partition(),
+                name: partition().into(),
+                log_start: Offset(0),
+                tier_end: Offset(0),
+                segments: segments
+                    .map(|segment| spec(segment, held(segment)))
+                    .collect(),
+                settings: PartitionSettings {
+                    flush: Flush::Os,
+                    segment_bytes: 1 << 30,
+                    segment_ms: i64::MAX,
+                    timestamp_type: TimestampType::CreateTime,
+                    compression: mainstem_record::Codec::None.into(),
+                },
+                role,
             },
-            role,
-        });
+            OpenOptions::default(),
+        );
         opened.await.unwrap();
         let listen = std::net::SocketAddr::new(HostId(id as u16).ip(), PORT);
         let options = PeersOptions {

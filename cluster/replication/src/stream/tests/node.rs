@@ -9,8 +9,8 @@ use std::{
 use bytes::Bytes;
 use mainstem_env::{BoxFuture, Memory, Tasks};
 use mainstem_log::{
-    Ack, Append, AppendTicket, Commit, Flush, Log, LogEvent, LogOptions, Moved, Partition,
-    PartitionSettings, PartitionSpec, ReplicaAppend, Role, SegmentSpec, Subscription,
+    Ack, Append, AppendTicket, Commit, Flush, Log, LogEvent, LogOptions, Moved, OpenOptions,
+    Partition, PartitionSettings, PartitionSpec, ReplicaAppend, Role, SegmentSpec, Subscription,
 };
 use mainstem_metadata::SegmentState;
 use mainstem_peers::{PeerAddress, Peers, PeersOptions, TlsMode};
@@ -257,7 +257,11 @@ impl Node {
             },
             role,
         };
-        let log = self.log.open_partition(spec).await.unwrap();
+        let log = self
+            .log
+            .open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap();
         self.double.set(index, last);
         log
     }

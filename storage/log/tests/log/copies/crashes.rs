@@ -4,7 +4,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use mainstem_log::{
-    Log, LogOptions, Partition, PartitionError, PartitionSpec, ReadError, verify::Problem,
+    Log, LogOptions, OpenOptions, Partition, PartitionError, PartitionSpec, ReadError,
+    verify::Problem,
 };
 use mainstem_simulation::{Dice, Process, SimFs, World, run as simulate};
 
@@ -52,7 +53,10 @@ impl Target {
         };
         let started = Log::start(process.env.clone(), options, &registry).await;
         let (log, mut events) = started.unwrap();
-        let partition = log.open_partition(spec).await.unwrap();
+        let partition = log
+            .open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap();
         if let Ok(event) = events.try_recv() {
             panic!("{event:?}");
         }

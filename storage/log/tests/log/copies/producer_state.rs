@@ -167,7 +167,7 @@ fn fenced_replica_without_its_last_sealed_segment_needs_the_state_of_another_cop
                 has_other_copy,
                 ..OpenOptions::default()
             };
-            let replica = log.open_partition_with(spec, open).await.unwrap();
+            let replica = log.open_partition(spec, open).await.unwrap();
             let leads = replica.set_role(Role::Leader(Commit::External)).await;
             let expected = has_other_copy.then_some(PartitionError::NoProducerState);
             assert_eq!(leads.err(), expected);

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_log::{
-    Ack, Append, AppendError, Appended, Commit, Flush, Log, LogEvent, LogOptions, Partition,
-    PartitionSpec, QOS2_HEADER, Qos2Id, ReadError, ReplicaAppend, Role, SegmentSpec,
+    Ack, Append, AppendError, Appended, Commit, Flush, Log, LogEvent, LogOptions, OpenOptions,
+    Partition, PartitionSpec, QOS2_HEADER, Qos2Id, ReadError, ReplicaAppend, Role, SegmentSpec,
 };
 use mainstem_record::{BatchHeader, Batches, Codec, Offset, TimestampMs};
 use mainstem_simulation::{Dice, Process, SimFs, World};
@@ -153,7 +153,9 @@ impl Cluster {
             settings: settings(self.flush),
             role,
         };
-        let partition = finish(&process, log.open_partition(spec)).await.unwrap();
+        let partition = finish(&process, log.open_partition(spec, OpenOptions::default()))
+            .await
+            .unwrap();
         if let Ok(event) = events.try_recv() {
             panic!("{event:?}");
         }

@@ -15,7 +15,7 @@ use std::{
 use mainstem_env::{BoxFuture, Fs, MemFs, OpenMode};
 use mainstem_log::{
     Append, BatchSource, Chunk, Flush, Indexer, Label, LabelFilters, Labeller, Labels, Log,
-    LogOptions, Partition, PartitionSpec, Read, ReadError, SegmentSpec,
+    LogOptions, OpenOptions, Partition, PartitionSpec, Read, ReadError, SegmentSpec,
 };
 use mainstem_record::{
     BatchBuilder, BatchHeader, BatchOptions, Batches, Offset, PartitionId, RecordView, TimestampMs,
@@ -167,7 +167,10 @@ impl Rig {
         let started = Log::start(inline_env(fs.clone()), options.clone(), &registry);
         let (log, _events) = started.await.unwrap();
         log.set_labels(rules.clone());
-        let partition = log.open_partition(spec).await.unwrap();
+        let partition = log
+            .open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap();
         Self {
             fs,
             options,

@@ -3,7 +3,7 @@
 use std::{future::Future, time::Duration};
 
 use mainstem_env::{Env, Fs};
-use mainstem_log::{Log, LogError, LogEvent, LogOptions, Partition, ReadError};
+use mainstem_log::{Log, LogError, LogEvent, LogOptions, OpenOptions, Partition, ReadError};
 use mainstem_record::{BatchHeader, Offset};
 use mainstem_simulation::{Process, SimFs};
 use tokio::sync::mpsc;
@@ -50,7 +50,7 @@ impl Node {
             .iter()
             .map(|model| {
                 let (log, spec) = (log.clone(), model.spec());
-                let open = async move { log.open_partition(spec).await };
+                let open = async move { log.open_partition(spec, OpenOptions::default()).await };
                 process.env.start("open", open)
             })
             .collect();

@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc};
 
 use mainstem_env::Fs;
 use mainstem_log::{
-    Flush,
+    Flush, OpenOptions,
     verify::{DumpOptions, dump},
 };
 use mainstem_simulation::SimFs;
@@ -18,7 +18,10 @@ fn dump_shows_transactions_and_verify_misses_an_aborted_one() {
         let disk = SimFs::new();
         let fs: Arc<dyn Fs> = Arc::new(disk.clone());
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Os), OpenOptions::default())
+            .await
+            .unwrap();
         let data = |sequence| append(data_batch(7, 0, sequence));
         let end = |commit| marker((7, 0), commit, 3, false);
         for sent in [data(0), end(true), data(1), end(false), data(2)] {

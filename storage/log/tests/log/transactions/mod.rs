@@ -12,8 +12,8 @@ use std::{collections::BTreeSet, io, path::Path, sync::Arc};
 use bytes::Bytes;
 use mainstem_env::Fs;
 use mainstem_log::{
-    AbortedTransaction, Ack, Append, AppendError, Chunk, Commit, Flush, Log, Partition,
-    PartitionSpec, Read, ReadError, ReplicaAppend, Role, SegmentSpec,
+    AbortedTransaction, Ack, Append, AppendError, Chunk, Commit, Flush, Log, OpenOptions,
+    Partition, PartitionSpec, Read, ReadError, ReplicaAppend, Role, SegmentSpec,
 };
 use mainstem_record::{
     Attributes, BatchBuilder, BatchOptions, Batches, Marker, Offset, ProducerEpoch, ProducerId,
@@ -152,7 +152,10 @@ impl Replica {
         }
         Self {
             fs,
-            partition: log.open_partition(spec).await.unwrap(),
+            partition: log
+                .open_partition(spec, OpenOptions::default())
+                .await
+                .unwrap(),
             _log: log,
             holds_from,
         }

@@ -2,7 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_log::{Ack, Append, AppendError, Flush, Log, Partition, VerificationGuard};
+use mainstem_log::{
+    Ack, Append, AppendError, Flush, Log, OpenOptions, Partition, VerificationGuard,
+};
 use mainstem_record::{Codec, Offset, ProducerEpoch, ProducerId, Sequence, TimestampMs};
 use mainstem_simulation::{SimClock, SimFs};
 
@@ -16,7 +18,10 @@ async fn open(clock: &SimClock) -> (Log, Partition) {
     env.clock = Arc::new(clock.clone());
     let registry = prometheus::Registry::new();
     let (log, _events) = Log::start(env, options(), &registry).await.unwrap();
-    let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+    let partition = log
+        .open_partition(spec(Flush::Os), OpenOptions::default())
+        .await
+        .unwrap();
     (log, partition)
 }
 

@@ -9,7 +9,7 @@ use std::{
 
 use mainstem_env::{Fs, OpenMode};
 use mainstem_log::{
-    Flush, Role,
+    Flush, OpenOptions, Role,
     verify::{Finding, Problem, verify},
 };
 use mainstem_record::Offset;
@@ -21,7 +21,10 @@ use crate::support::{self, options, run, segment_spec, spec, start};
 fn three_segments(fs: &Arc<dyn Fs>) {
     run(async {
         let (log, _events) = start(fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         for number in 0..3 {
             fill(&partition, number * BATCHES as i32).await;
             if number < 2 {
@@ -81,7 +84,10 @@ fn hole_that_an_unclean_recovery_leaves_is_no_damage() {
             }
             let number = spec.segments.len() as i32 * i32::from(next.is_some());
             spec.segments.extend(next);
-            let partition = log.open_partition(spec).await.unwrap();
+            let partition = log
+                .open_partition(spec, OpenOptions::default())
+                .await
+                .unwrap();
             fill(&partition, number * BATCHES as i32).await;
             log.close().await.unwrap();
         });
@@ -226,7 +232,9 @@ fn synced_segment_may_go_when_the_active_one_is_elsewhere() {
         spec.segments = vec![segment_spec(2, 6 * BATCHES as i64)];
         spec.segments[0].held = false;
         (spec.log_start, spec.role) = (spec.segments[0].base, Role::Fenced);
-        log.open_partition(spec).await.unwrap();
+        log.open_partition(spec, OpenOptions::default())
+            .await
+            .unwrap();
         log.close().await.unwrap();
     });
     assert!(!fs.exists(&file("log", 1)).unwrap());
@@ -239,7 +247,10 @@ fn segment_that_the_node_has_left_may_go_before_or_during_the_check() {
     let checkpoint = Path::new("/log/checkpoint");
     run(async {
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         fill(&partition, 0).await;
         log.close().await.unwrap();
     });
@@ -247,7 +258,10 @@ fn segment_that_the_node_has_left_may_go_before_or_during_the_check() {
     // Left as by a kill, so that the journal still names the segment.
     run(async {
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         fill(&partition, BATCHES as i32).await;
         let end = partition.seal_begin().await.unwrap().end;
         let mut next = segment_spec(1, end.0);
@@ -276,7 +290,10 @@ fn synced_segment_may_go_when_a_sealed_one_reaches_as_far() {
     used(&before, true);
     run(async {
         let (log, _events) = start(&fs, options()).await;
-        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let partition = log
+            .open_partition(spec(Flush::Always), OpenOptions::default())
+            .await
+            .unwrap();
         fill(&partition, 0).await;
         fill(&partition, BATCHES as i32).await;
         let end = partition.seal_begin().await.unwrap().end.0;
