@@ -1,14 +1,14 @@
 //! The broker: the facade that the MQTT protocol, the links and the admin API call.
 //!
-//! [`Broker`] is a cheap handle on one node: topics and topic configs, produce, fetch, offsets,
-//! consumer groups ([`Groups`]), [`Transactions`] and the MQTT side ([`Mqtt`]). The Kafka and MQTT
-//! layers do not know each other, and meet only in the records of a partition.
+//! [`Broker`] is a cheap handle on one node: the Kafka side ([`KafkaBroker`]), consumer groups
+//! ([`Groups`]), [`Transactions`] and the MQTT side ([`Mqtt`]). The Kafka and MQTT layers do not
+//! know each other, and meet only in the records of a partition.
 //!
-//! A method of [`Broker`], [`Groups`] or [`Transactions`] that takes a [`Caller`] checks the
-//! caller's [`Rights`], and denies with Kafka's error code. The underlying methods of [`Core`] take
-//! a [`Permit`], which only a check creates. A method that takes neither relies on the protocol's
-//! check. [`Operator`], [`MqttAdmin`] and [`Routes`] also rely on the protocol to check the right
-//! to the cluster, as do parts of [`security`].
+//! A method that takes a [`Caller`] checks the caller's [`Rights`], and denies with Kafka's error
+//! code. The underlying methods of [`Core`]'s parts take a `Permit`, which only a check creates. A
+//! method that takes neither relies on the protocol's check. [`Operator`], `MqttAdmin` and
+//! [`Routes`] also rely on the protocol to check the right to the cluster, as do parts of
+//! [`security`].
 //!
 //! This crate is a facade that starts and stops the layers and re-exports their names. The crate
 //! also holds the code that needs several layers: the [`Operator`], [`backup`] and the node's
@@ -19,7 +19,6 @@
 //! kafka -> security, groups ----> core
 //! ```
 
-mod api;
 pub mod backup;
 mod links;
 mod metrics;
@@ -71,14 +70,13 @@ pub use mainstem_broker_mqtt::{
     mqtt_api,
 };
 pub use mainstem_broker_security as security;
-use mainstem_broker_security::{LoginSecrets, Operation, Quotas, Resource, Security};
+use mainstem_broker_security::{LoginSecrets, Quotas, Security};
 pub use mainstem_env::charge_work;
 pub use mainstem_log::{AbortedTransaction, Chunk, Progress};
 pub use mainstem_metadata::{FeatureLevel, Image, Topic};
 pub use mainstem_sparkplug::route_may_split as sparkplug_route_may_split;
 
 pub use crate::{
-    api::Tunnels,
     links::{LinkCalls, LinkNode, LinkResponder},
     operator::{Operator, api as operator_api},
 };
@@ -175,6 +173,43 @@ impl Broker {
     /// corrupt segments.
     pub fn degraded(&self) -> Vec<String> {
         self.core.degraded()
+    }
+
+    /// Returns the current metadata image.
+    #[inline]
+    pub fn image(&self) -> Arc<Image> {
+        self.core.image()
+    }
+
+    /// Waits until this node's image holds all committed metadata, and returns the image.
+    pub async fn newest_image(&self) -> Result<Arc<Image>, TopicError> {
+        self.kafka.newest_image().await
+    }
+
+    /// Whether no controller has answered this node for `broker.session.timeout.ms`.
+    #[inline]
+    pub fn has_lost_controller(&self) -> bool {
+        self.core.replication.has_lost_controller()
+    }
+
+    /// Whether this node has lost contact with the rest of the cluster.
+    pub fn is_isolated(&self) -> bool {
+        self.core.replication.is_isolated()
+    }
+
+    /// Whether an operator has started a drain of this node.
+    pub fn is_decommissioning(&self) -> bool {
+        self.core.is_decommissioning()
+    }
+
+    /// Returns the address of another node to which an MQTT client of `listener` can be redirected.
+    pub fn server_reference(&self, listener: &str, turn: u64) -> Option<String> {
+        self.core.server_reference(listener, turn)
+    }
+
+    /// Whether `mqtt.presence.enable` is on for this node.
+    pub fn wants_presence(&self) -> bool {
+        self.core.wants_presence()
     }
 
     /// Stops the coordinators and the background work. The caller closes the log and the metadata

@@ -2,8 +2,7 @@
 //!
 //! The facade `mainstem-broker` depends on the MQTT engine. A protocol that depended on the facade
 //! would wait for that engine in every build, and be recompiled after each change to the engine. So
-//! [`KafkaBroker`] holds the layers that Kafka's requests need, and the facade delegates to
-//! [`KafkaBroker`].
+//! [`KafkaBroker`] holds the layers that Kafka's requests need, and the facade hands it out.
 //!
 //! A method that takes a [`Caller`] checks the caller's [`Rights`], and reports a denial with
 //! Kafka's error code.

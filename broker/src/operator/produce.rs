@@ -193,6 +193,7 @@ impl Operator {
                 let mut created = self
                     .0
                     .broker
+                    .kafka()
                     .auto_create_topics(caller, &[name.to_owned()])
                     .await;
                 (created.pop().ok_or_else(unexpected)??, true)

@@ -240,7 +240,11 @@ impl Operator {
             assignments: Vec::new(),
             configs: Self::plain_configs(topic.configs.clone())?,
         };
-        let checking = self.0.broker.create_topics(caller, vec![request], true);
+        let checking = self
+            .0
+            .broker
+            .kafka()
+            .create_topics(caller, vec![request], true);
         Box::pin(checking).await.pop().ok_or_else(unexpected)??;
 
         if dry_run {

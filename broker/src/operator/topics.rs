@@ -339,6 +339,7 @@ impl Operator {
         let mut results = self
             .0
             .broker
+            .kafka()
             .create_topics(caller, vec![request], false)
             .await;
         let id = results.pop().ok_or_else(unexpected)??.id;
@@ -361,7 +362,12 @@ impl Operator {
         self.authorize_topic(caller, op::DeleteTopic, name)?;
         let id = self.find_topic(caller, Operation::Describe, name).await?.id;
         let topics = vec![Ok(TopicRef::Id(id))];
-        let mut results = self.0.broker.delete_topics(caller, topics, &()).await;
+        let mut results = self
+            .0
+            .broker
+            .kafka()
+            .delete_topics(caller, topics, &())
+            .await;
         results.pop().ok_or_else(unexpected)??;
         self.audit(caller, "delete-topic", Resource::Topic(name));
         Ok(())

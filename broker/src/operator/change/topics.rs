@@ -38,8 +38,13 @@ impl Operator {
             assignments: None,
         };
         let broker = &self.0.broker;
-        let mut results =
-            Box::pin(broker.create_partitions(caller, vec![request], false, &())).await;
+        let mut results = Box::pin(broker.kafka().create_partitions(
+            caller,
+            vec![request],
+            false,
+            &(),
+        ))
+        .await;
         results.pop().ok_or_else(unexpected)??;
         self.audit(caller, "add-partitions", Resource::Topic(&grow.name));
         Ok(())

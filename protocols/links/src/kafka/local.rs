@@ -59,11 +59,12 @@ impl<'a> LocalTopic<'a> {
             Some(topic) => topic,
             None => {
                 let names = [name.to_owned()];
-                let created = Box::pin(link.broker.auto_create_topics(&link.caller, &names))
-                    .await
-                    .into_iter()
-                    .next()
-                    .ok_or_else(|| blocked("it does not exist"))?;
+                let created =
+                    Box::pin(link.broker.kafka().auto_create_topics(&link.caller, &names))
+                        .await
+                        .into_iter()
+                        .next()
+                        .ok_or_else(|| blocked("it does not exist"))?;
                 created.map_err(|error| blocked(&format!("failed to create it: {error}")))?
             }
         };

@@ -32,7 +32,7 @@ async fn create(cluster: &Cluster, configs: &[(&str, &str)]) {
         configs: configs.collect(),
     };
     let any = cluster.nodes[&2].broker.clone();
-    let created = any.create_topics(&caller(), vec![new], false).await;
+    let created = any.kafka().create_topics(&caller(), vec![new], false).await;
     created.into_iter().next().expect("one").expect("created");
 }
 
@@ -142,7 +142,10 @@ fn compacted_topic_shrinks_and_keeps_the_newest_record_of_each_key_when_leaders_
                 async move {
                     let topic = super::node::TOPIC;
                     let caller = caller();
-                    let ticket = broker.produce(&caller, &topic, INDEX, batch(round), Acks::All);
+                    let ticket =
+                        broker
+                            .kafka()
+                            .produce(&caller, &topic, INDEX, batch(round), Acks::All);
                     let waited = env.timeout(Duration::from_secs(2), ticket.await.ok()?);
                     waited.await.ok()?.ok()
                 }

@@ -30,7 +30,9 @@ async fn produce(cluster: &Cluster) -> i32 {
         let batch = batch.clone();
         async move {
             let caller = caller();
-            let ticket = broker.produce(&caller, &TOPIC, INDEX, batch, Acks::All);
+            let ticket = broker
+                .kafka()
+                .produce(&caller, &TOPIC, INDEX, batch, Acks::All);
             ticket.await.ok()?.await.ok()
         }
     });

@@ -25,7 +25,9 @@ async fn set_policy(broker: &Broker, resource: ConfigResource, policy: &str) {
     let value = Some(policy.to_owned());
     let change = ("mainstem.flush".to_owned(), AlterOp::Set, value);
     let caller = caller();
-    let altered = broker.alter_configs(&caller, &resource, vec![change], false);
+    let altered = broker
+        .kafka()
+        .alter_configs(&caller, &resource, vec![change], false);
     altered.await.expect("altered");
 }
 
@@ -56,7 +58,7 @@ fn a_changed_policy_takes_one_roll_within_seconds() {
             let cluster = Cluster::start_nodes(world, nodes, &[]).await;
             let any = &cluster.nodes[&1].broker;
             create_topic(any, "1").await;
-            let (producer, _) = any.init_producer_id().await.expect("an id");
+            let (producer, _) = any.kafka().init_producer_id().await.expect("an id");
 
             let brokers = ConfigResource::Broker(String::new());
             let changes = [
@@ -84,7 +86,7 @@ fn a_changed_policy_freezes_no_partition_without_a_metadata_quorum() {
         let cluster = Cluster::start_without_sidelining(world.clone()).await;
         let any = &cluster.nodes[&1].broker;
         super::min_insync::create(any, "t", 1).await;
-        let (producer, _) = any.init_producer_id().await.expect("an id");
+        let (producer, _) = any.kafka().init_producer_id().await.expect("an id");
         let (leader, _) = cluster.produce(producer, 0).await;
         let broker = &cluster.nodes[&leader].broker;
 

@@ -36,7 +36,11 @@ fn subscriber_before_a_gap_is_not_too_slow() {
         let BrokerId(second) = moved.await.1;
         cluster.nodes.remove(&second).expect("known").process.end();
         let unregistered = cluster.ask("unregistered", |broker| async move {
-            broker.unregister(&caller(), BrokerId(second)).await.ok()
+            broker
+                .kafka()
+                .unregister(&caller(), BrokerId(second))
+                .await
+                .ok()
         });
         unregistered.await;
         let recovered = cluster.ask("recovered", |broker| async move {

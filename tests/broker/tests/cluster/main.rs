@@ -41,7 +41,10 @@ async fn create_topic(broker: &Broker, min_insync_replicas: &str) {
         assignments: Vec::new(),
         configs: vec![("min.insync.replicas".to_owned(), min)],
     };
-    let created = broker.create_topics(&caller(), vec![new], false).await;
+    let created = broker
+        .kafka()
+        .create_topics(&caller(), vec![new], false)
+        .await;
     let created = created.into_iter().next().expect("one").expect("created");
     let is_single = broker.image().brokers.len() == 1;
     assert_eq!(created.replication_factor, if is_single { 1 } else { 3 });
@@ -56,13 +59,17 @@ fn fail_over(seed: u64, kill_coordinator: bool) {
         let internal = any.image().topic("__consumer_offsets").cloned();
         assert_eq!(internal.expect("made").replication_factor, 3);
 
-        let ids = any.init_producer_id().await;
+        let ids = any.kafka().init_producer_id().await;
         let (producer, _) = ids.expect("an id");
         let (leader, first) = cluster.produce(producer, 0).await;
         assert_eq!(first.base_offset, Offset(0));
         let coordinator = cluster.commit(1).await;
         let knowing = cluster.nodes.values().filter(|node| {
-            let hint = node.broker.leader_hint(&TOPIC, INDEX).expect("known");
+            let hint = node
+                .broker
+                .kafka()
+                .leader_hint(&TOPIC, INDEX)
+                .expect("known");
             assert_eq!(hint.leader, Some(BrokerId(leader)));
             let found = node.broker.groups().coordinator_of("g");
             found.expect("known") == BrokerId(coordinator)
@@ -100,9 +107,13 @@ fn fail_over(seed: u64, kill_coordinator: bool) {
             return;
         }
         assert!(new > old);
-        let end = broker.epoch_end(&caller(), (&TOPIC, INDEX), LeaderEpoch::NONE, old);
+        let end = broker
+            .kafka()
+            .epoch_end(&caller(), (&TOPIC, INDEX), LeaderEpoch::NONE, old);
         assert_eq!(end, Ok((old, NO_END)));
-        let fenced = broker.epoch_end(&caller(), (&TOPIC, INDEX), old, old);
+        let fenced = broker
+            .kafka()
+            .epoch_end(&caller(), (&TOPIC, INDEX), old, old);
         assert_eq!(fenced, Err(ErrorCode::FencedLeaderEpoch));
     });
 }
@@ -131,12 +142,12 @@ fn send_behind_refused(first: i32) {
         let mut cluster = Cluster::start(world).await;
         let any = cluster.nodes[&2].broker.clone();
         create_topic(&any, "3").await;
-        let ids = any.init_producer_id().await;
+        let ids = any.kafka().init_producer_id().await;
         let (producer, _) = ids.expect("an id");
         for sequence in 0..first {
             cluster.produce(producer, sequence).await;
         }
-        let hint = any.leader_hint(&TOPIC, INDEX).expect("known");
+        let hint = any.kafka().leader_hint(&TOPIC, INDEX).expect("known");
         let is_needed = |id: &i32| *id == 2 || hint.leader == Some(BrokerId(*id));
         let follower = (1..=3).find(|id| !is_needed(id)).expect("one of three");
         let node = cluster.nodes.remove(&follower).expect("known");
@@ -152,7 +163,9 @@ fn send_behind_refused(first: i32) {
         let refused = Some(ErrorCode::NotEnoughReplicas);
         let produce = async |broker: &Broker, sequence| {
             let (caller, batch) = (caller(), batch(producer, sequence));
-            let ticket = broker.produce(&caller, &TOPIC, INDEX, batch, Acks::All);
+            let ticket = broker
+                .kafka()
+                .produce(&caller, &TOPIC, INDEX, batch, Acks::All);
             let ticket = ticket.await.map_err(|error| error.code)?;
             ticket.await.map_err(|error| error.code)
         };
@@ -168,7 +181,9 @@ fn send_behind_refused(first: i32) {
         );
         let topic = ConfigResource::Topic("t".to_owned());
         let caller = caller();
-        let altered = leader.alter_configs(&caller, &topic, vec![enough], false);
+        let altered = leader
+            .kafka()
+            .alter_configs(&caller, &topic, vec![enough], false);
         altered.await.expect("altered");
         assert_eq!(produce(&leader, first + 1).await.err(), refused);
         for sequence in [first, first + 1] {
@@ -189,7 +204,7 @@ fn new_leader_waits_for_what_was_sent_to_the_old_one() {
             let mut cluster = Cluster::start(world).await;
             let any = cluster.nodes[&2].broker.clone();
             create_topic(&any, "2").await;
-            let new_id = async || any.init_producer_id().await;
+            let new_id = async || any.kafka().init_producer_id().await;
             let (producer, _) = new_id().await.expect("an id");
             let (other, _) = new_id().await.expect("an id");
             for sequence in 0..missed {
@@ -202,7 +217,9 @@ fn new_leader_waits_for_what_was_sent_to_the_old_one() {
 
             let (caller, early) = (caller(), batch(producer, missed + 1));
             let leader = &cluster.nodes[&new].broker;
-            let ticket = leader.produce(&caller, &TOPIC, INDEX, early, Acks::All);
+            let ticket = leader
+                .kafka()
+                .produce(&caller, &TOPIC, INDEX, early, Acks::All);
             let refused = ticket
                 .await
                 .expect("it leads")
@@ -224,7 +241,7 @@ fn leader_that_was_replaced_refuses_no_producer_for_good() {
         let mut cluster = Cluster::start(world.clone()).await;
         let any = cluster.nodes[&2].broker.clone();
         create_topic(&any, "2").await;
-        let ids = any.init_producer_id().await;
+        let ids = any.kafka().init_producer_id().await;
         let (producer, _) = ids.expect("an id");
         let (leader, _) = cluster.produce(producer, 0).await;
         cluster.env.sleep(DOUBTED).await;
@@ -235,6 +252,7 @@ fn leader_that_was_replaced_refuses_no_producer_for_good() {
         let (caller, next) = (caller(), batch(producer, 2));
         let ticket = former
             .broker
+            .kafka()
             .produce(&caller, &TOPIC, INDEX, next, Acks::All);
         let refused = ticket.await.expect("it believes that it leads").await;
         let code = refused.map_err(|error| error.code);
@@ -255,12 +273,12 @@ fn node_that_is_gone_for_good_makes_room_for_another() {
             let voters = members.filter(|member| member.voter);
             voters.map(|member| member.node.0).collect::<Vec<_>>()
         };
-        let refused = any.unregister(&caller(), BrokerId(3)).await;
+        let refused = any.kafka().unregister(&caller(), BrokerId(3)).await;
         let code = refused.map_err(|error| error.code);
         assert_eq!(code, Err(ErrorCode::InvalidRequest), "it is alive");
         cluster.nodes.remove(&3).expect("known").process.end();
         let unregistered = cluster.ask("unregistered", |broker| async move {
-            broker.unregister(&caller(), BrokerId(3)).await.ok()
+            broker.kafka().unregister(&caller(), BrokerId(3)).await.ok()
         });
         unregistered.await;
         assert_eq!(voters(), [1, 2]);
@@ -268,7 +286,7 @@ fn node_that_is_gone_for_good_makes_room_for_another() {
         cluster.replace(&world, 3).await;
         let votes = || std::future::ready((voters() == [1, 2, 3]).then_some(()));
         cluster.ask("it votes", |_| votes()).await;
-        let unknown = any.unregister(&caller(), BrokerId(9)).await;
+        let unknown = any.kafka().unregister(&caller(), BrokerId(9)).await;
         let code = unknown.map_err(|error| error.code);
         assert_eq!(code, Err(ErrorCode::BrokerIdNotRegistered));
     });
@@ -287,7 +305,7 @@ fn node_that_was_given_up_joins_again_when_it_is_back() {
         };
         world.net().isolate(host(3));
         let unregistered = cluster.ask("unregistered", |broker| async move {
-            broker.unregister(&caller(), BrokerId(3)).await.ok()
+            broker.kafka().unregister(&caller(), BrokerId(3)).await.ok()
         });
         unregistered.await;
         cluster.ask("two vote", |_| votes(2)).await;
@@ -317,14 +335,17 @@ fn clean_stop_waits_for_nothing_that_has_moved() {
     run(8, |world| async move {
         let cluster = Cluster::start(world).await;
         create_topic(&cluster.nodes[&1].broker, "2").await;
-        let hint = cluster.nodes[&1].broker.leader_hint(&TOPIC, INDEX);
+        let hint = cluster.nodes[&1].broker.kafka().leader_hint(&TOPIC, INDEX);
         let leader = hint.expect("known").leader.expect("led").0;
         let began = cluster.env.now();
         cluster.nodes[&leader].broker.close().await;
         let took = cluster.env.now() - began;
         assert!(took < Duration::from_secs(1), "{took:?}");
         let other = (1..=3).find(|id| *id != leader).expect("one of three");
-        let hint = cluster.nodes[&other].broker.leader_hint(&TOPIC, INDEX);
+        let hint = cluster.nodes[&other]
+            .broker
+            .kafka()
+            .leader_hint(&TOPIC, INDEX);
         assert_ne!(hint.expect("known").leader, Some(BrokerId(leader)));
     });
 }

@@ -20,7 +20,10 @@ pub(crate) async fn create(broker: &Broker, name: &str, replication_factor: i16)
         assignments: Vec::new(),
         configs: Vec::new(),
     };
-    let created = broker.create_topics(&caller(), vec![new], false).await;
+    let created = broker
+        .kafka()
+        .create_topics(&caller(), vec![new], false)
+        .await;
     created.into_iter().next().expect("one").expect("created");
 }
 
@@ -35,7 +38,9 @@ async fn alter(broker: &Broker, resource: ConfigResource, value: Option<&str>) {
     let value = value.map(str::to_owned);
     let change = ("min.insync.replicas".to_owned(), op, value);
     let caller = caller();
-    let altered = broker.alter_configs(&caller, &resource, vec![change], false);
+    let altered = broker
+        .kafka()
+        .alter_configs(&caller, &resource, vec![change], false);
     altered.await.expect("altered");
 }
 
@@ -75,7 +80,7 @@ fn topic_that_is_reassigned_to_three_replicas_needs_two_unless_it_sets_one() {
                 index: INDEX,
             };
             let all = (1..=3).map(BrokerId).collect();
-            let results = any.reassign(vec![(id, Some(all))]).await;
+            let results = any.kafka().reassign(vec![(id, Some(all))]).await;
             results.expect("accepted").remove(0).expect("valid");
         }
         cluster.env.sleep(CHECKS).await;
@@ -118,7 +123,7 @@ fn existing_topic_gets_two_only_once_two_replicas_are_in_sync() {
             .expect("added");
         let move_to = async |last: i32| {
             let replicas = (1..=last).map(BrokerId).collect();
-            let results = any.reassign(vec![(id, Some(replicas))]).await;
+            let results = any.kafka().reassign(vec![(id, Some(replicas))]).await;
             results.expect("accepted").remove(0).expect("valid");
         };
         move_to(1).await;
@@ -202,19 +207,21 @@ fn more_than_the_open_segment_can_have_is_refused_until_the_broker_is_back() {
         let any = cluster.nodes[&2].broker.clone();
         assert_eq!(min_insync_of_new(&any, "t", 3).await, 2);
         let caller = caller();
-        let ids = any.init_producer_id().await;
+        let ids = any.kafka().init_producer_id().await;
         let (producer, _) = ids.expect("an id");
         cluster.produce(producer, 0).await;
 
         let three = Some("3".to_owned());
         let all = ("min.insync.replicas".to_owned(), AlterOp::Set, three);
         let topic = ConfigResource::Topic("t".to_owned());
-        let altered = any.alter_configs(&caller, &topic, vec![all], false);
+        let altered = any.kafka().alter_configs(&caller, &topic, vec![all], false);
         altered.await.expect("altered");
         let refused = cluster.ask("refused by the leader", |broker| {
             let (caller, next) = (caller.clone(), batch(producer, 1));
             async move {
-                let ticket = broker.produce(&caller, &TOPIC, INDEX, next, Acks::All);
+                let ticket = broker
+                    .kafka()
+                    .produce(&caller, &TOPIC, INDEX, next, Acks::All);
                 let code = ticket.await.err()?.code;
                 (code != ErrorCode::NotLeaderOrFollower).then_some(code)
             }

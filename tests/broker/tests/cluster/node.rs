@@ -184,7 +184,9 @@ impl Cluster {
         self.ask("produced", |broker| async move {
             let batch = batch(producer, sequence);
             let caller = caller();
-            let ticket = broker.produce(&caller, &TOPIC, INDEX, batch, Acks::All);
+            let ticket = broker
+                .kafka()
+                .produce(&caller, &TOPIC, INDEX, batch, Acks::All);
             match ticket.await {
                 // Answered within the client's patience, or tried again.
                 Ok(ticket) => env.timeout(Duration::from_secs(2), ticket).await.ok()?.ok(),

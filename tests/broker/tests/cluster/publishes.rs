@@ -81,7 +81,10 @@ pub(crate) async fn create_beside_the_controller(cluster: &Cluster) -> i32 {
         configs: vec![("min.insync.replicas".to_owned(), Some("2".to_owned()))],
     };
     let broker = &cluster.nodes[&1].broker;
-    let created = broker.create_topics(&caller(), vec![new], false).await;
+    let created = broker
+        .kafka()
+        .create_topics(&caller(), vec![new], false)
+        .await;
     created.into_iter().next().expect("one").expect("created");
     controller
 }

@@ -48,9 +48,14 @@ async fn produce(cluster: &Cluster, to: TransactionRef<'_>, sequence: i32, offse
     let (batch, env) = (&builder.finish().expect("a batch").freeze(), &cluster.env);
     let produced = cluster.ask("produced", |broker| async move {
         partition(&broker)?;
-        let verified = broker.verify_transaction(to, &[(TOPIC, INDEX)]).await;
+        let verified = broker
+            .kafka()
+            .verify_transaction(to, &[(TOPIC, INDEX)])
+            .await;
         let (caller, verified, batch) = (caller(), Some(&verified), batch.clone());
-        let ticket = broker.produce_in(&caller, verified, &TOPIC, INDEX, batch, Acks::All);
+        let ticket = broker
+            .kafka()
+            .produce_in(&caller, verified, &TOPIC, INDEX, batch, Acks::All);
         let ticket = ticket.await.ok()?;
         env.timeout(Duration::from_secs(2), ticket).await.ok()?.ok()
     });
@@ -77,7 +82,9 @@ async fn end(cluster: &Cluster, ended: TransactionRef<'_>, commit: bool, offset:
 
 fn partition(broker: &Broker) -> Option<FetchPartition> {
     let (epoch, isolation) = (LeaderEpoch::NONE, Isolation::ReadCommitted);
-    let found = broker.fetch_partition(&caller(), &TOPIC, INDEX, epoch, isolation);
+    let found = broker
+        .kafka()
+        .fetch_partition(&caller(), &TOPIC, INDEX, epoch, isolation);
     found.ok()
 }
 
@@ -127,7 +134,9 @@ async fn served(cluster: &Cluster) -> (i32, Served) {
 
 async fn list(broker: &Broker, isolation: Isolation, query: OffsetQuery) -> i64 {
     let (caller, place) = (caller(), (&TOPIC, INDEX));
-    let listed = broker.list_offset(&caller, place, LeaderEpoch::NONE, isolation, query);
+    let listed = broker
+        .kafka()
+        .list_offset(&caller, place, LeaderEpoch::NONE, isolation, query);
     listed.await.expect("listed").offset.0
 }
 
@@ -182,7 +191,11 @@ fn open_and_aborted_transactions_reach_a_leader_without_earlier_segments() {
 /// Gives up the only replica of the open segment, and waits for a marker behind the gap.
 async fn recover_without(cluster: &Cluster, lost: i32) {
     let unregistered = cluster.ask("unregistered", |broker| async move {
-        broker.unregister(&caller(), BrokerId(lost)).await.ok()
+        broker
+            .kafka()
+            .unregister(&caller(), BrokerId(lost))
+            .await
+            .ok()
     });
     unregistered.await;
     let recovered = cluster.ask("recovered", |broker| async move {

@@ -37,14 +37,18 @@ struct Written {
 
 pub(crate) fn fetch_partition(broker: &Broker) -> Result<FetchPartition, ErrorCode> {
     let isolation = Isolation::ReadUncommitted;
-    broker.fetch_partition(&caller(), &TOPIC, INDEX, LeaderEpoch::NONE, isolation)
+    broker
+        .kafka()
+        .fetch_partition(&caller(), &TOPIC, INDEX, LeaderEpoch::NONE, isolation)
 }
 
 async fn list(broker: &Broker, query: OffsetQuery) -> Result<FoundOffset, ErrorCode> {
     let (place, epoch) = ((&TOPIC, INDEX), LeaderEpoch::NONE);
     let isolation = Isolation::ReadUncommitted;
     let caller = caller();
-    let listed = broker.list_offset(&caller, place, epoch, isolation, query);
+    let listed = broker
+        .kafka()
+        .list_offset(&caller, place, epoch, isolation, query);
     listed.await
 }
 
@@ -104,6 +108,7 @@ impl Written {
                 let batch = batch.clone();
                 async move {
                     let ticket = broker
+                        .kafka()
                         .produce(&caller(), &TOPIC, INDEX, batch, Acks::All)
                         .await;
                     let waited = env.timeout(Duration::from_secs(2), ticket.ok()?).await;
@@ -173,7 +178,7 @@ pub(crate) async fn create_single(cluster: &Cluster) {
         configs: Vec::new(),
     };
     let any = cluster.nodes[&2].broker.clone();
-    let created = any.create_topics(&caller(), vec![new], false).await;
+    let created = any.kafka().create_topics(&caller(), vec![new], false).await;
     created.into_iter().next().expect("one").expect("created");
 }
 
@@ -308,7 +313,9 @@ fn subscriber_gets_the_end_of_a_segment_that_the_next_leader_lacks() {
             let batch = builder.finish().expect("a batch").freeze();
             let broker = &cluster.nodes[&leader].broker;
             let caller = caller();
-            let ticket = broker.produce(&caller, &TOPIC, INDEX, batch, Acks::All);
+            let ticket = broker
+                .kafka()
+                .produce(&caller, &TOPIC, INDEX, batch, Acks::All);
             ticket.await.expect("led").await.expect("stored");
         }
         move_away(&cluster, leader).await;

@@ -49,7 +49,10 @@ fn late_append_of_a_run_that_was_taken_over_is_rejected() {
             let cluster = Cluster::start_with(world.clone(), FLAGS).await;
             let led = cluster.ask("led", |broker| async move {
                 let topic = mainstem_broker::TopicRef::Name("__consumer_offsets");
-                broker.leader_hint(&topic, PartitionIndex(0))?.leader
+                broker
+                    .kafka()
+                    .leader_hint(&topic, PartitionIndex(0))?
+                    .leader
             });
             let BrokerId(leader) = led.await.1;
             let controller = cluster.nodes[&1].metadata.leader().expect("elected").0;

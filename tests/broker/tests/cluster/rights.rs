@@ -64,22 +64,50 @@ async fn topic_calls(broker: &Broker, who: &Caller) -> Vec<Option<ErrorCode>> {
     };
     let (at, any, level) = ((&TOPIC, INDEX), LeaderEpoch::NONE, Isolation::ReadCommitted);
     let configs = ConfigResource::Topic("t".into());
-    let produced = broker.produce(who, &TOPIC, INDEX, batch(PRODUCER.id, 0), Acks::All);
-    let listed = broker.list_offset(who, at, any, level, OffsetQuery::Latest);
-    let deleted = broker.delete_topics(who, vec![Ok(TopicRef::Name("u"))], &());
+    let produced = broker
+        .kafka()
+        .produce(who, &TOPIC, INDEX, batch(PRODUCER.id, 0), Acks::All);
+    let listed = broker
+        .kafka()
+        .list_offset(who, at, any, level, OffsetQuery::Latest);
+    let deleted = broker
+        .kafka()
+        .delete_topics(who, vec![Ok(TopicRef::Name("u"))], &());
     vec![
-        code(&broker.create_topics(who, vec![new], false).await[0]),
-        code(&broker.auto_create_topics(who, &["u".into()]).await[0]),
+        code(&broker.kafka().create_topics(who, vec![new], false).await[0]),
+        code(&broker.kafka().auto_create_topics(who, &["u".into()]).await[0]),
         code(&deleted.await[0]),
-        code(&broker.create_partitions(who, vec![more], true, &()).await[0]),
-        code(&broker.describe_configs(who, &configs, None)),
-        code(&broker.alter_configs(who, &configs, vec![], true).await),
-        code(&broker.replace_configs(who, &configs, vec![], true).await),
+        code(
+            &broker
+                .kafka()
+                .create_partitions(who, vec![more], true, &())
+                .await[0],
+        ),
+        code(&broker.kafka().describe_configs(who, &configs, None)),
+        code(
+            &broker
+                .kafka()
+                .alter_configs(who, &configs, vec![], true)
+                .await,
+        ),
+        code(
+            &broker
+                .kafka()
+                .replace_configs(who, &configs, vec![], true)
+                .await,
+        ),
         produced.await.err().map(|error| error.code),
-        broker.fetch_partition(who, &TOPIC, INDEX, any, level).err(),
+        broker
+            .kafka()
+            .fetch_partition(who, &TOPIC, INDEX, any, level)
+            .err(),
         listed.await.err(),
-        broker.epoch_end(who, at, any, any).err(),
-        broker.delete_records(who, at, Offset(0)).await.err(),
+        broker.kafka().epoch_end(who, at, any, any).err(),
+        broker
+            .kafka()
+            .delete_records(who, at, Offset(0))
+            .await
+            .err(),
     ]
 }
 
@@ -142,7 +170,7 @@ async fn cluster_calls(broker: &Broker, who: &Caller) -> Vec<Option<ErrorCode>> 
     };
     let banned = || BanTarget::User("banned".into());
     vec![
-        code(&broker.unregister(who, BrokerId(9)).await),
+        code(&broker.kafka().unregister(who, BrokerId(9)).await),
         code(&start_restore(
             broker.core(),
             None,
@@ -188,7 +216,7 @@ fn every_method_denies_a_caller_without_the_right() {
                 producer: PRODUCER,
                 adds: false,
             };
-            let pending = Box::pin(broker.commit_offsets_in(who, transaction, commit()));
+            let pending = Box::pin(broker.kafka().commit_offsets_in(who, transaction, commit()));
             for (denial, codes) in [
                 (TOPIC_DENIED, Box::pin(topic_calls(broker, who)).await),
                 (GROUP_DENIED, Box::pin(group_calls(groups, who)).await),

@@ -127,7 +127,10 @@ fn new_leader_stores_no_publish_whose_claim_it_cannot_check() {
             configs: Vec::new(),
         };
         let (broker, caller) = (&cluster.nodes[&replicas[2].0].broker, caller());
-        let created = broker.create_topics(&caller, vec![new], false).await;
+        let created = broker
+            .kafka()
+            .create_topics(&caller, vec![new], false)
+            .await;
         created.into_iter().next().expect("one").expect("created");
         let session = connect(broker, "device").await;
         let send = async |number| publish(&session, number).await?.await;

@@ -32,7 +32,10 @@ async fn start(world: &World, flags: Flags) -> Cluster {
         configs: Vec::new(),
     };
     let leader = &cluster.nodes[&LEADER].broker;
-    let created = leader.create_topics(&caller(), vec![new], false).await;
+    let created = leader
+        .kafka()
+        .create_topics(&caller(), vec![new], false)
+        .await;
     created.into_iter().next().expect("one").expect("created");
     cluster.env.sleep(Duration::from_secs(5)).await;
 
@@ -61,7 +64,9 @@ async fn produce(cluster: &Cluster, index: i32) {
     let leader = &cluster.nodes[&LEADER].broker;
     let caller = caller();
     let batch = batch(ProducerId(index.into()), 0);
-    let ticket = leader.produce(&caller, &TOPIC, PartitionIndex(index), batch, Acks::All);
+    let ticket = leader
+        .kafka()
+        .produce(&caller, &TOPIC, PartitionIndex(index), batch, Acks::All);
     ticket.await.expect("led").await.expect("stored");
 }
 

@@ -16,7 +16,7 @@ fn reader_in_the_broker_is_not_told_that_a_record_of_the_successor_does_not_exis
         let mut cluster = Cluster::start(world.clone()).await;
         let any = cluster.nodes[&1].broker.clone();
         create_topic(&any, "2").await;
-        let (producer, _) = any.init_producer_id().await.expect("an id");
+        let (producer, _) = any.kafka().init_producer_id().await.expect("an id");
         let (leader, _) = cluster.produce(producer, 0).await;
         let topic = any.image().topic("t").expect("created").id;
         let id = PartitionId {

@@ -22,7 +22,9 @@ async fn produce(broker: &Broker, bytes: usize) {
     builder.push_record(0, TimestampMs(1), None, Some(&vec![7; bytes]), []);
     let batch = builder.finish().expect("a batch").freeze();
     let caller = caller();
-    let ticket = broker.produce(&caller, &TOPIC, INDEX, batch, Acks::All);
+    let ticket = broker
+        .kafka()
+        .produce(&caller, &TOPIC, INDEX, batch, Acks::All);
     ticket.await.expect("led").await.expect("stored");
 }
 

@@ -239,7 +239,11 @@ impl<'a> Operator<'a> {
     /// Whether the reassignment, or for `None` its cancellation, was accepted.
     async fn assign(&mut self, id: PartitionId, replicas: Option<Vec<BrokerId>>) -> bool {
         let request = move |node: Arc<Node>| async move {
-            node.broker.reassign(vec![(id, replicas)]).await?.remove(0)
+            node.broker
+                .kafka()
+                .reassign(vec![(id, replicas)])
+                .await?
+                .remove(0)
         };
         self.request(None, request).await.is_some()
     }

@@ -88,7 +88,7 @@ impl Watch {
         if self.losses.len() > KNOWN_AFTER {
             self.losses.pop_front();
         }
-        for (host, life, node) in nodes.iter().filter(|it| !it.2.broker.is_gateway()) {
+        for (host, life, node) in nodes.iter().filter(|it| !it.2.broker.kafka().is_gateway()) {
             let image = node.broker.image();
             for (id, _) in partitions(&image) {
                 self.look_at((*host, *life), node, id);

@@ -61,7 +61,7 @@ async fn outcome(broker: Broker, mut status: JobStatus) -> JobStatus {
 
 async fn take(run: &Run, dice: &mut Dice, acknowledged: usize) -> Option<Taken> {
     let mut brokers = run.nodes.borrow().living();
-    brokers.retain(|(.., node)| !node.broker.is_gateway());
+    brokers.retain(|(.., node)| !node.broker.kafka().is_gateway());
     // Mostly the same few, so that backups build on earlier ones and on what failed attempts have left.
     let (host, _, node) = brokers.get(dice.index(2))?;
     node.env.fs.create_dir_all(Path::new(DIRECTORY)).ok()?;

@@ -127,7 +127,7 @@ fn features(world: &World) -> Vec<Feature> {
 fn any_broker(run: &Run, dice: &mut Dice) -> Option<Arc<Node>> {
     let living = run.nodes.borrow().living().into_iter();
     let mut brokers: Vec<_> = living
-        .filter(|(.., node)| !node.broker.is_gateway())
+        .filter(|(.., node)| !node.broker.kafka().is_gateway())
         .collect();
     (!brokers.is_empty()).then(|| brokers.swap_remove(dice.index(brokers.len())).2)
 }
