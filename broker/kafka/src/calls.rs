@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use bytes::Bytes;
 use mainstem_broker_core::partition::maintenance::disk_share;
 use mainstem_record::{
     BrokerId, LeaderEpoch, Offset, PartitionId, PartitionIndex, ProducerEpoch, ProducerId, TopicId,
@@ -113,38 +112,6 @@ impl KafkaBroker {
         self.core.unregister(permit, id).await
     }
 
-    /// See [`Core::fetch_partition`].
-    pub fn fetch_partition(
-        &self,
-        caller: &Caller,
-        topic: &TopicRef<'_>,
-        index: PartitionIndex,
-        current_leader_epoch: LeaderEpoch,
-        isolation: Isolation,
-    ) -> Result<FetchPartition, ErrorCode> {
-        let topic = self.core.rights(caller).topic(op::Read, *topic)?;
-        self.core
-            .fetch_partition(topic, index, current_leader_epoch, isolation)
-    }
-
-    /// See [`Core::list_offset`].
-    pub async fn list_offset(
-        &self,
-        caller: &Caller,
-        partition: (&TopicRef<'_>, PartitionIndex),
-        current_leader_epoch: LeaderEpoch,
-        isolation: Isolation,
-        query: OffsetQuery,
-    ) -> Result<FoundOffset, ErrorCode> {
-        let partition = (
-            self.core.rights(caller).topic(op::Describe, *partition.0)?,
-            partition.1,
-        );
-        self.core
-            .list_offset(partition, current_leader_epoch, isolation, query)
-            .await
-    }
-
     /// Serves `OffsetFetch`: like [`Groups::fetch_offsets`], but with [`Core::moved_commits`].
     pub async fn fetch_shown_offsets(
         &self,
@@ -184,68 +151,6 @@ impl KafkaBroker {
         }
 
         Ok(topics)
-    }
-
-    /// See [`Core::epoch_end`].
-    pub fn epoch_end(
-        &self,
-        caller: &Caller,
-        partition: (&TopicRef<'_>, PartitionIndex),
-        current_leader_epoch: LeaderEpoch,
-        asked: LeaderEpoch,
-    ) -> Result<(LeaderEpoch, Offset), ErrorCode> {
-        let partition = (
-            self.core
-                .rights(caller)
-                .topic(op::DescribeEpochs, *partition.0)?,
-            partition.1,
-        );
-        self.core.epoch_end(partition, current_leader_epoch, asked)
-    }
-
-    /// See [`Core::delete_records`].
-    pub async fn delete_records(
-        &self,
-        caller: &Caller,
-        partition: (&TopicRef<'_>, PartitionIndex),
-        before: Offset,
-    ) -> Result<Offset, ErrorCode> {
-        let partition = (
-            self.core.rights(caller).topic(op::Delete, *partition.0)?,
-            partition.1,
-        );
-        self.core.delete_records(partition, before).await
-    }
-
-    /// See [`Core::produce`].
-    pub async fn produce(
-        &self,
-        caller: &Caller,
-        topic: &TopicRef<'_>,
-        index: PartitionIndex,
-        batch: Bytes,
-        acks: Acks,
-    ) -> Result<ProduceTicket, ProduceError> {
-        self.produce_in(caller, None, topic, index, batch, acks)
-            .await
-    }
-
-    /// As [`KafkaBroker::produce`]. A transactional batch needs [`KafkaBroker::verify_transaction`] first.
-    pub async fn produce_in(
-        &self,
-        caller: &Caller,
-        verified: Option<&Verified>,
-        topic: &TopicRef<'_>,
-        index: PartitionIndex,
-        batch: Bytes,
-        acks: Acks,
-    ) -> Result<ProduceTicket, ProduceError> {
-        if let TopicRef::Id(id) = topic {
-            // The check needs the name, which this node may not know yet.
-            self.topic_to_produce(*id).await?;
-        }
-        let topic = self.core.rights(caller).topic(op::Write, *topic)?;
-        self.core.produce(verified, topic, index, batch, acks).await
     }
 
     /// See [`Core::alter_configs`].

@@ -20,7 +20,7 @@ impl KafkaBroker {
 
     /// See [`Core::fetch_partition`].
     #[inline]
-    pub fn fetch_with_permit(
+    pub fn fetch_partition(
         &self,
         topic: Permit<op::Read, TopicRef<'_>>,
         index: PartitionIndex,
@@ -32,7 +32,7 @@ impl KafkaBroker {
     }
 
     /// See [`Core::list_offset`].
-    pub async fn list_offset_with_permit(
+    pub async fn list_offset(
         &self,
         topic: Permit<op::Describe, TopicRef<'_>>,
         index: PartitionIndex,
@@ -46,7 +46,7 @@ impl KafkaBroker {
     }
 
     /// See [`Core::epoch_end`].
-    pub fn epoch_end_with_permit(
+    pub fn epoch_end(
         &self,
         topic: Permit<op::DescribeEpochs, TopicRef<'_>>,
         index: PartitionIndex,
@@ -58,7 +58,7 @@ impl KafkaBroker {
     }
 
     /// See [`Core::delete_records`].
-    pub async fn delete_records_with_permit(
+    pub async fn delete_records(
         &self,
         topic: Permit<op::Delete, TopicRef<'_>>,
         index: PartitionIndex,
@@ -68,8 +68,9 @@ impl KafkaBroker {
     }
 
     /// See [`Core::produce`]. Returns the core's own future, because this runs for every batch.
+    /// A transactional batch needs [`KafkaBroker::verify_transaction`] first.
     #[inline]
-    pub fn produce_with_permit(
+    pub fn produce(
         &self,
         verified: Option<&Verified>,
         topic: Permit<op::Write, TopicRef<'_>>,

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use mainstem_broker::{Acks, NewTopicRequest};
+use mainstem_broker::NewTopicRequest;
 use mainstem_metadata::{BeginSeal, Command, PartitionRecord, SealReason};
 use mainstem_record::{
     BatchBuilder, BatchOptions, Offset, PartitionId, PartitionIndex, TimestampMs, records,
@@ -12,7 +12,7 @@ use mainstem_record::{
 use mainstem_simulation::run;
 
 use super::{
-    node::{Cluster, INDEX, caller, host},
+    node::{Cluster, INDEX, caller, enqueue, host},
     publishes::connect_with_expiry,
     remote_read::{fetch_partition, read_all},
 };
@@ -140,12 +140,7 @@ fn compacted_topic_shrinks_and_keeps_the_newest_record_of_each_key_when_leaders_
             let produced = cluster.ask("produced", |broker| {
                 let env = env.clone();
                 async move {
-                    let topic = super::node::TOPIC;
-                    let caller = caller();
-                    let ticket =
-                        broker
-                            .kafka()
-                            .produce(&caller, &topic, INDEX, batch(round), Acks::All);
+                    let ticket = enqueue(&broker, INDEX, batch(round));
                     let waited = env.timeout(Duration::from_secs(2), ticket.await.ok()?);
                     waited.await.ok()?.ok()
                 }

@@ -2,14 +2,14 @@
 
 use std::{path::Path, time::Duration};
 
-use mainstem_broker::{Acks, ErrorCode, FetchPartition};
+use mainstem_broker::{ErrorCode, FetchPartition};
 use mainstem_env::OpenMode;
 use mainstem_record::{BatchBuilder, Offset, TimestampMs};
 use mainstem_simulation::run;
 
 use super::{
     create_topic,
-    node::{Cluster, Flags, INDEX, Node, TOPIC, caller},
+    node::{Cluster, Flags, INDEX, Node, enqueue},
     remote_read::{create_single, fetch_partition, move_away},
 };
 
@@ -29,10 +29,7 @@ async fn produce(cluster: &Cluster) -> i32 {
     let produced = cluster.ask("produced", |broker| {
         let batch = batch.clone();
         async move {
-            let caller = caller();
-            let ticket = broker
-                .kafka()
-                .produce(&caller, &TOPIC, INDEX, batch, Acks::All);
+            let ticket = enqueue(&broker, INDEX, batch);
             ticket.await.ok()?.await.ok()
         }
     });

@@ -22,12 +22,12 @@ mod thin_line;
 
 use std::time::Duration;
 
-use mainstem_broker::{Acks, AlterOp, Broker, ConfigResource, ErrorCode, NewTopicRequest};
+use mainstem_broker::{AlterOp, Broker, ConfigResource, ErrorCode, NewTopicRequest, op};
 use mainstem_metadata::NO_END;
 use mainstem_record::{BrokerId, LeaderEpoch, Offset};
 use mainstem_simulation::run;
 
-use self::node::{Cluster, INDEX, TOPIC, batch, caller, host};
+use self::node::{Cluster, INDEX, TOPIC, batch, caller, enqueue, host};
 
 /// For so long a new leader asks once more before it believes in a gap (decision 0045).
 const DOUBTED: Duration = Duration::from_secs(70);
@@ -107,13 +107,14 @@ fn fail_over(seed: u64, kill_coordinator: bool) {
             return;
         }
         assert!(new > old);
-        let end = broker
-            .kafka()
-            .epoch_end(&caller(), (&TOPIC, INDEX), LeaderEpoch::NONE, old);
+        let kafka = broker.kafka();
+        let topic = kafka
+            .rights(&caller())
+            .topic(op::DescribeEpochs, TOPIC)
+            .expect("allowed");
+        let end = kafka.epoch_end(topic, INDEX, LeaderEpoch::NONE, old);
         assert_eq!(end, Ok((old, NO_END)));
-        let fenced = broker
-            .kafka()
-            .epoch_end(&caller(), (&TOPIC, INDEX), old, old);
+        let fenced = kafka.epoch_end(topic, INDEX, old, old);
         assert_eq!(fenced, Err(ErrorCode::FencedLeaderEpoch));
     });
 }
@@ -162,10 +163,8 @@ fn send_behind_refused(first: i32) {
         }
         let refused = Some(ErrorCode::NotEnoughReplicas);
         let produce = async |broker: &Broker, sequence| {
-            let (caller, batch) = (caller(), batch(producer, sequence));
-            let ticket = broker
-                .kafka()
-                .produce(&caller, &TOPIC, INDEX, batch, Acks::All);
+            let batch = batch(producer, sequence);
+            let ticket = enqueue(broker, INDEX, batch);
             let ticket = ticket.await.map_err(|error| error.code)?;
             ticket.await.map_err(|error| error.code)
         };
@@ -215,11 +214,9 @@ fn new_leader_waits_for_what_was_sent_to_the_old_one() {
             cluster.nodes.remove(&old).expect("known").process.end();
             let (new, last) = cluster.produce(other, 1).await;
 
-            let (caller, early) = (caller(), batch(producer, missed + 1));
+            let early = batch(producer, missed + 1);
             let leader = &cluster.nodes[&new].broker;
-            let ticket = leader
-                .kafka()
-                .produce(&caller, &TOPIC, INDEX, early, Acks::All);
+            let ticket = enqueue(leader, INDEX, early);
             let refused = ticket
                 .await
                 .expect("it leads")
@@ -249,11 +246,8 @@ fn leader_that_was_replaced_refuses_no_producer_for_good() {
         let former = cluster.nodes.remove(&leader).expect("known");
         cluster.produce(producer, 1).await;
 
-        let (caller, next) = (caller(), batch(producer, 2));
-        let ticket = former
-            .broker
-            .kafka()
-            .produce(&caller, &TOPIC, INDEX, next, Acks::All);
+        let next = batch(producer, 2);
+        let ticket = enqueue(&former.broker, INDEX, next);
         let refused = ticket.await.expect("it believes that it leads").await;
         let code = refused.map_err(|error| error.code);
         assert_eq!(code, Err(ErrorCode::NotLeaderOrFollower));

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use mainstem_broker::{Acks, AlterOp, Broker, ConfigResource, ErrorCode, NewTopicRequest};
+use mainstem_broker::{AlterOp, Broker, ConfigResource, ErrorCode, NewTopicRequest};
 use mainstem_metadata::{Command, FeatureLevel, NewSegment, SegmentFlush};
 use mainstem_record::{BrokerId, PartitionId, SegmentId};
 use mainstem_simulation::run;
 
-use super::node::{Cluster, INDEX, TOPIC, batch, caller, host};
+use super::node::{Cluster, INDEX, batch, caller, enqueue, host};
 
 /// The time of several checks for topics that lack the broker's choice.
 const CHECKS: Duration = Duration::from_secs(20);
@@ -217,11 +217,9 @@ fn more_than_the_open_segment_can_have_is_refused_until_the_broker_is_back() {
         let altered = any.kafka().alter_configs(&caller, &topic, vec![all], false);
         altered.await.expect("altered");
         let refused = cluster.ask("refused by the leader", |broker| {
-            let (caller, next) = (caller.clone(), batch(producer, 1));
+            let next = batch(producer, 1);
             async move {
-                let ticket = broker
-                    .kafka()
-                    .produce(&caller, &TOPIC, INDEX, next, Acks::All);
+                let ticket = enqueue(&broker, INDEX, next);
                 let code = ticket.await.err()?.code;
                 (code != ErrorCode::NotLeaderOrFollower).then_some(code)
             }

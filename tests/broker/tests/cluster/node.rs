@@ -2,8 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use mainstem_broker::{
-    Acks, Broker, Caller, CommitPartition, CommitRequest, CommitTopic, Produced, TopicRef,
+    Acks, Broker, Caller, CommitPartition, CommitRequest, CommitTopic, ProduceError, ProduceTicket,
+    Produced, TopicRef, op,
 };
 use mainstem_config::Config;
 use mainstem_env::{Env, Fs as _};
@@ -52,6 +54,17 @@ pub(crate) fn caller() -> Caller {
         ([127, 0, 0, 1], 1).into(),
         "client",
     )
+}
+
+/// Enqueues a batch in a partition of [`TOPIC`], with `acks=all`.
+pub(crate) async fn enqueue(
+    broker: &Broker,
+    index: PartitionIndex,
+    batch: Bytes,
+) -> Result<ProduceTicket, ProduceError> {
+    let kafka = broker.kafka();
+    let topic = kafka.rights(&caller()).topic(op::Write, TOPIC)?;
+    kafka.produce(None, topic, index, batch, Acks::All).await
 }
 
 /// Keys of the configuration of all nodes.
@@ -107,7 +120,7 @@ async fn run_node(process: Process, fs: SimFs, config: Arc<Config>) -> Node {
 }
 
 /// One record of an idempotent producer.
-pub(crate) fn batch(producer: ProducerId, sequence: i32) -> bytes::Bytes {
+pub(crate) fn batch(producer: ProducerId, sequence: i32) -> Bytes {
     let mut builder = BatchBuilder::new(BatchOptions {
         producer_id: producer,
         producer_epoch: ProducerEpoch(0),
@@ -183,10 +196,7 @@ impl Cluster {
         let env = &self.env;
         self.ask("produced", |broker| async move {
             let batch = batch(producer, sequence);
-            let caller = caller();
-            let ticket = broker
-                .kafka()
-                .produce(&caller, &TOPIC, INDEX, batch, Acks::All);
+            let ticket = enqueue(&broker, INDEX, batch);
             match ticket.await {
                 // Answered within the client's patience, or tried again.
                 Ok(ticket) => env.timeout(Duration::from_secs(2), ticket).await.ok()?.ok(),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mainstem_broker::{
     Acks, Broker, Chunk, ErrorCode, FetchPartition, Isolation, OffsetQuery, Producer, QoS,
-    SessionEvent, SubscribeFilter, TransactionRef,
+    SessionEvent, SubscribeFilter, TransactionRef, op,
 };
 use mainstem_record::{
     Attributes, BatchBuilder, BatchOptions, Batches, BrokerId, LeaderEpoch, Offset, Sequence,
@@ -52,10 +52,9 @@ async fn produce(cluster: &Cluster, to: TransactionRef<'_>, sequence: i32, offse
             .kafka()
             .verify_transaction(to, &[(TOPIC, INDEX)])
             .await;
-        let (caller, verified, batch) = (caller(), Some(&verified), batch.clone());
-        let ticket = broker
-            .kafka()
-            .produce_in(&caller, verified, &TOPIC, INDEX, batch, Acks::All);
+        let kafka = broker.kafka();
+        let topic = kafka.rights(&caller()).topic(op::Write, TOPIC).ok()?;
+        let ticket = kafka.produce(Some(&verified), topic, INDEX, batch.clone(), Acks::All);
         let ticket = ticket.await.ok()?;
         env.timeout(Duration::from_secs(2), ticket).await.ok()?.ok()
     });
@@ -82,10 +81,9 @@ async fn end(cluster: &Cluster, ended: TransactionRef<'_>, commit: bool, offset:
 
 fn partition(broker: &Broker) -> Option<FetchPartition> {
     let (epoch, isolation) = (LeaderEpoch::NONE, Isolation::ReadCommitted);
-    let found = broker
-        .kafka()
-        .fetch_partition(&caller(), &TOPIC, INDEX, epoch, isolation);
-    found.ok()
+    let kafka = broker.kafka();
+    let topic = kafka.rights(&caller()).topic(op::Read, TOPIC).ok()?;
+    kafka.fetch_partition(topic, INDEX, epoch, isolation).ok()
 }
 
 /// What the leader serves.
@@ -133,10 +131,12 @@ async fn served(cluster: &Cluster) -> (i32, Served) {
 }
 
 async fn list(broker: &Broker, isolation: Isolation, query: OffsetQuery) -> i64 {
-    let (caller, place) = (caller(), (&TOPIC, INDEX));
-    let listed = broker
-        .kafka()
-        .list_offset(&caller, place, LeaderEpoch::NONE, isolation, query);
+    let kafka = broker.kafka();
+    let topic = kafka
+        .rights(&caller())
+        .topic(op::Describe, TOPIC)
+        .expect("allowed");
+    let listed = kafka.list_offset(topic, INDEX, LeaderEpoch::NONE, isolation, query);
     listed.await.expect("listed").offset.0
 }
 

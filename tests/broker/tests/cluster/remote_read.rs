@@ -8,8 +8,8 @@ use std::{
 
 use bytes::Bytes;
 use mainstem_broker::{
-    Acks, Broker, ErrorCode, FetchPartition, FoundOffset, Isolation, NewTopicRequest, OffsetQuery,
-    QoS, SessionEvent, SubscribeFilter,
+    Broker, ErrorCode, FetchPartition, FoundOffset, Isolation, NewTopicRequest, OffsetQuery, QoS,
+    SessionEvent, SubscribeFilter, op,
 };
 use mainstem_metadata::{BeginSeal, Command, SealReason, SegmentRecord};
 use mainstem_record::{
@@ -18,7 +18,7 @@ use mainstem_record::{
 use mainstem_simulation::{Fault, LinkOptions, run};
 
 use super::{
-    node::{Cluster, INDEX, TOPIC, caller, host},
+    node::{Cluster, INDEX, TOPIC, caller, enqueue, host},
     publishes::connect,
 };
 
@@ -37,19 +37,19 @@ struct Written {
 
 pub(crate) fn fetch_partition(broker: &Broker) -> Result<FetchPartition, ErrorCode> {
     let isolation = Isolation::ReadUncommitted;
-    broker
-        .kafka()
-        .fetch_partition(&caller(), &TOPIC, INDEX, LeaderEpoch::NONE, isolation)
+    let kafka = broker.kafka();
+    let topic = kafka.rights(&caller()).topic(op::Read, TOPIC)?;
+    kafka.fetch_partition(topic, INDEX, LeaderEpoch::NONE, isolation)
 }
 
 async fn list(broker: &Broker, query: OffsetQuery) -> Result<FoundOffset, ErrorCode> {
-    let (place, epoch) = ((&TOPIC, INDEX), LeaderEpoch::NONE);
+    let epoch = LeaderEpoch::NONE;
     let isolation = Isolation::ReadUncommitted;
-    let caller = caller();
-    let listed = broker
-        .kafka()
-        .list_offset(&caller, place, epoch, isolation, query);
-    listed.await
+    let kafka = broker.kafka();
+    let topic = kafka.rights(&caller()).topic(op::Describe, TOPIC)?;
+    kafka
+        .list_offset(topic, INDEX, epoch, isolation, query)
+        .await
 }
 
 /// The batches from `from` on up to `end`, and how many reads went to other brokers.
@@ -107,10 +107,7 @@ impl Written {
             let produced = cluster.ask("produced", |broker| {
                 let batch = batch.clone();
                 async move {
-                    let ticket = broker
-                        .kafka()
-                        .produce(&caller(), &TOPIC, INDEX, batch, Acks::All)
-                        .await;
+                    let ticket = enqueue(&broker, INDEX, batch).await;
                     let waited = env.timeout(Duration::from_secs(2), ticket.ok()?).await;
                     waited.ok()?.ok()
                 }
@@ -312,10 +309,7 @@ fn subscriber_gets_the_end_of_a_segment_that_the_next_leader_lacks() {
             builder.push_record(0, TimestampMs(1), None, Some(&vec![number; 900_000]), []);
             let batch = builder.finish().expect("a batch").freeze();
             let broker = &cluster.nodes[&leader].broker;
-            let caller = caller();
-            let ticket = broker
-                .kafka()
-                .produce(&caller, &TOPIC, INDEX, batch, Acks::All);
+            let ticket = enqueue(broker, INDEX, batch);
             ticket.await.expect("led").await.expect("stored");
         }
         move_away(&cluster, leader).await;

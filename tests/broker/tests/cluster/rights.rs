@@ -62,52 +62,44 @@ async fn topic_calls(broker: &Broker, who: &Caller) -> Vec<Option<ErrorCode>> {
         total: 2,
         assignments: None,
     };
-    let (at, any, level) = ((&TOPIC, INDEX), LeaderEpoch::NONE, Isolation::ReadCommitted);
+    let (any, level) = (LeaderEpoch::NONE, Isolation::ReadCommitted);
     let configs = ConfigResource::Topic("t".into());
-    let produced = broker
-        .kafka()
-        .produce(who, &TOPIC, INDEX, batch(PRODUCER.id, 0), Acks::All);
-    let listed = broker
-        .kafka()
-        .list_offset(who, at, any, level, OffsetQuery::Latest);
-    let deleted = broker
-        .kafka()
-        .delete_topics(who, vec![Ok(TopicRef::Name("u"))], &());
-    vec![
-        code(&broker.kafka().create_topics(who, vec![new], false).await[0]),
-        code(&broker.kafka().auto_create_topics(who, &["u".into()]).await[0]),
-        code(&deleted.await[0]),
-        code(
-            &broker
-                .kafka()
-                .create_partitions(who, vec![more], true, &())
-                .await[0],
-        ),
-        code(&broker.kafka().describe_configs(who, &configs, None)),
-        code(
-            &broker
-                .kafka()
-                .alter_configs(who, &configs, vec![], true)
-                .await,
-        ),
-        code(
-            &broker
-                .kafka()
-                .replace_configs(who, &configs, vec![], true)
-                .await,
-        ),
-        produced.await.err().map(|error| error.code),
-        broker
-            .kafka()
-            .fetch_partition(who, &TOPIC, INDEX, any, level)
-            .err(),
-        listed.await.err(),
-        broker.kafka().epoch_end(who, at, any, any).err(),
-        broker
-            .kafka()
-            .delete_records(who, at, Offset(0))
+
+    let kafka = broker.kafka();
+    let rights = kafka.rights(who);
+    let produced = async {
+        let topic = rights.topic(op::Write, TOPIC)?;
+        kafka
+            .produce(None, topic, INDEX, batch(PRODUCER.id, 0), Acks::All)
             .await
-            .err(),
+    };
+    let fetch = || kafka.fetch_partition(rights.topic(op::Read, TOPIC)?, INDEX, any, level);
+    let listed = async {
+        let topic = rights.topic(op::Describe, TOPIC)?;
+        kafka
+            .list_offset(topic, INDEX, any, level, OffsetQuery::Latest)
+            .await
+    };
+    let epoch_end = || kafka.epoch_end(rights.topic(op::DescribeEpochs, TOPIC)?, INDEX, any, any);
+    let trimmed = async {
+        let topic = rights.topic(op::Delete, TOPIC)?;
+        kafka.delete_records(topic, INDEX, Offset(0)).await
+    };
+    let deleted = kafka.delete_topics(who, vec![Ok(TopicRef::Name("u"))], &());
+
+    vec![
+        code(&kafka.create_topics(who, vec![new], false).await[0]),
+        code(&kafka.auto_create_topics(who, &["u".into()]).await[0]),
+        code(&deleted.await[0]),
+        code(&kafka.create_partitions(who, vec![more], true, &()).await[0]),
+        code(&kafka.describe_configs(who, &configs, None)),
+        code(&kafka.alter_configs(who, &configs, vec![], true).await),
+        code(&kafka.replace_configs(who, &configs, vec![], true).await),
+        produced.await.err().map(|error| error.code),
+        fetch().err(),
+        listed.await.err(),
+        epoch_end().err(),
+        trimmed.await.err(),
     ]
 }
 

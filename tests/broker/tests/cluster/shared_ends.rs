@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use mainstem_broker::{Acks, Broker, NewTopicRequest, QoS, SubscribeFilter};
+use mainstem_broker::{Broker, NewTopicRequest, QoS, SubscribeFilter};
 use mainstem_record::{BrokerId, Offset, PartitionId, PartitionIndex, ProducerId};
 use mainstem_simulation::{LinkOptions, World, run};
 
 use crate::{
-    node::{Cluster, Flags, TOPIC, batch, caller, host},
+    node::{Cluster, Flags, batch, caller, enqueue, host},
     publishes::connect,
 };
 
@@ -62,11 +62,8 @@ async fn end(broker: &Broker, index: i32) -> Option<Offset> {
 
 async fn produce(cluster: &Cluster, index: i32) {
     let leader = &cluster.nodes[&LEADER].broker;
-    let caller = caller();
     let batch = batch(ProducerId(index.into()), 0);
-    let ticket = leader
-        .kafka()
-        .produce(&caller, &TOPIC, PartitionIndex(index), batch, Acks::All);
+    let ticket = enqueue(leader, PartitionIndex(index), batch);
     ticket.await.expect("led").await.expect("stored");
 }
 

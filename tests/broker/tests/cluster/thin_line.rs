@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use mainstem_broker::{Acks, Broker, QoS, Session, SessionEvent, SubscribeFilter};
+use mainstem_broker::{Broker, QoS, Session, SessionEvent, SubscribeFilter};
 use mainstem_record::{BatchBuilder, BatchOptions, Offset, TimestampMs};
 use mainstem_simulation::{World, run};
 
 use crate::{
-    node::{Cluster, INDEX, TOPIC, caller, host},
+    node::{Cluster, INDEX, enqueue, host},
     publishes::connect,
     remote_read::{SLOW_COPIES, create_single, fetch_partition, move_away},
 };
@@ -21,10 +21,7 @@ async fn produce(broker: &Broker, bytes: usize) {
     let mut builder = BatchBuilder::new(BatchOptions::default());
     builder.push_record(0, TimestampMs(1), None, Some(&vec![7; bytes]), []);
     let batch = builder.finish().expect("a batch").freeze();
-    let caller = caller();
-    let ticket = broker
-        .kafka()
-        .produce(&caller, &TOPIC, INDEX, batch, Acks::All);
+    let ticket = enqueue(broker, INDEX, batch);
     ticket.await.expect("led").await.expect("stored");
 }
 

@@ -122,7 +122,7 @@ async fn list_one(
     let query = query(call.version, asked.timestamp).ok_or(ErrorCode::UnsupportedVersion)?;
 
     let broker = call.broker();
-    let look_up = || broker.list_offset_with_permit(topic, index, epoch, isolation, query);
+    let look_up = || broker.list_offset(topic, index, epoch, isolation, query);
     // A consumer that finds no record for a time goes to the end, and so would skip records.
     let is_absent =
         |found: &Result<FoundOffset, _>| found.is_ok_and(|found| found.offset < Offset::ZERO);
@@ -190,8 +190,7 @@ pub(crate) async fn for_leader_epoch(
             let index = PartitionIndex(asked.partition);
             let current = LeaderEpoch(asked.current_leader_epoch);
             let epoch = LeaderEpoch(asked.leader_epoch);
-            let look_up =
-                || async move { broker.epoch_end_with_permit(permit?, index, current, epoch) };
+            let look_up = || async move { broker.epoch_end(permit?, index, current, epoch) };
             let result = check.confirmed(call, look_up, is_absent).await;
 
             let response = EpochEndOffset::default().with_partition(asked.partition);
@@ -229,7 +228,7 @@ pub(crate) async fn delete_records(
             let before = Offset(asked.offset);
             let result = match authorized {
                 Ok(permit) => {
-                    let delete = || broker.delete_records_with_permit(permit, index, before);
+                    let delete = || broker.delete_records(permit, index, before);
                     check.confirmed(call, delete, is_absent).await
                 }
                 Err(code) => Err(code),

@@ -273,11 +273,7 @@ async fn append(
                         broker.produce_relayed(origin, call.caller, topic, index, batch, acks);
                     Box::pin(relayed).await
                 }
-                _ => {
-                    broker
-                        .produce_with_permit(verified, topic, index, batch, acks)
-                        .await
-                }
+                _ => broker.produce(verified, topic, index, batch, acks).await,
             }
         }
     };

@@ -93,7 +93,7 @@ impl Reading {
         let index = PartitionIndex(self.wanted.index);
         let epoch = LeaderEpoch(self.wanted.current_epoch);
         let broker = call.broker();
-        let led = broker.fetch_with_permit(topic, index, epoch, isolation);
+        let led = broker.fetch_partition(topic, index, epoch, isolation);
         let (Err(ErrorCode::NotLeaderOrFollower), Some(rack)) = (&led, &self.rack) else {
             return led;
         };
