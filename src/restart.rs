@@ -148,7 +148,7 @@ async fn probe(node: &Node) -> Result<(), ProbeError> {
     probed.ok_or(ProbeError::Stopping)??;
     // Without a record of the failure, the next start would claim to have every acknowledged
     // record.
-    Ok(node.core.note_disk_failure().await?)
+    Ok(node.core.replication.note_disk_failure().await?)
 }
 
 /// Writes and syncs a new file in `dir`. Also fails if free space is low, because a start needs

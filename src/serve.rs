@@ -156,7 +156,9 @@ pub(crate) async fn serve(
         }
         _ = terminate.recv() => tracing::info!("SIGTERM: draining"),
         _ = interrupt.recv() => tracing::info!("SIGINT: draining"),
-        () = node.core.removed() => tracing::info!("removed from the cluster: stopping"),
+        () = node.core.cluster_admin.removed() => {
+            tracing::info!("removed from the cluster: stopping");
+        }
         // An expelled node must not drain: a drain would keep acknowledging, and hand over
         // partitions in the name of another process.
         why = node.core.expelled() => {

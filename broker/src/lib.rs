@@ -199,17 +199,17 @@ impl Broker {
 
     /// Whether an operator has started a drain of this node.
     pub fn is_decommissioning(&self) -> bool {
-        self.core.is_decommissioning()
+        self.core.cluster_admin.is_decommissioning()
     }
 
     /// Returns the address of another node to which an MQTT client of `listener` can be redirected.
     pub fn server_reference(&self, listener: &str, turn: u64) -> Option<String> {
-        self.core.server_reference(listener, turn)
+        self.core.cluster_admin.server_reference(listener, turn)
     }
 
     /// Whether `mqtt.presence.enable` is on for this node.
     pub fn wants_presence(&self) -> bool {
-        self.core.wants_presence()
+        self.core.config_admin.wants_presence()
     }
 
     /// Stops the coordinators and the background work. The caller closes the log and the metadata

@@ -100,9 +100,9 @@ impl LinkNode {
     }
 
     /// Whether the cluster may have fenced this node without the node knowing. See
-    /// [`Core::may_be_fenced`].
+    /// `Replication::may_be_fenced`.
     pub fn may_be_fenced(&self) -> bool {
-        self.0.may_be_fenced()
+        self.0.replication.may_be_fenced()
     }
 
     /// Lists the reasons for which the node is not ready. See [`Core::readiness`].
@@ -113,7 +113,7 @@ impl LinkNode {
     /// Lists the faults that leave the node ready, and the topics whose publishes wait for the disk.
     pub fn faults(&self) -> Vec<String> {
         let mut faults = self.0.degraded();
-        faults.extend(self.0.describe_held_topics());
+        faults.extend(self.0.maintenance.describe_held_topics());
         faults
     }
 
@@ -122,12 +122,12 @@ impl LinkNode {
         self.0.rights(caller)
     }
 
-    /// Returns the rule that marks records in a framed topic. See [`Core::framing`].
+    /// Returns the rule that marks records in a framed topic. See `ProducePath::framing`.
     pub fn framing(
         &self,
         topic: mainstem_record::TopicId,
     ) -> Option<mainstem_broker_core::Framing> {
-        self.0.framing(topic)
+        self.0.produce_path.framing(topic)
     }
 
     /// The metadata that this node has applied.
@@ -136,9 +136,9 @@ impl LinkNode {
     }
 
     /// Returns metadata that includes every change committed before the call. See
-    /// [`Core::newest_image`].
+    /// `ClusterAdmin::newest_image`.
     pub async fn newest_image(&self) -> Result<Arc<Image>, TopicError> {
-        self.0.newest_image().await
+        self.0.cluster_admin.newest_image().await
     }
 
     /// Returns a receiver that is notified when [`Self::image`] changes.
@@ -147,15 +147,15 @@ impl LinkNode {
     }
 
     /// Returns a receiver that is notified when this node gains or loses a leadership. See
-    /// [`Core::led_changes`].
+    /// `Partitions::led_changes`.
     pub fn led_changes(&self) -> watch::Receiver<u64> {
-        self.0.led_changes()
+        self.0.partitions.led_changes()
     }
 
     /// Returns a receiver that is notified when further partitions can be read at this node. See
-    /// [`Core::opened_partitions`].
+    /// `Routing::opened_partitions`.
     pub fn opened_partitions(&self) -> watch::Receiver<u64> {
-        self.0.opened_partitions()
+        self.0.routing.opened_partitions()
     }
 
     /// Commits the addition, change or removal of a link to the metadata.
@@ -164,41 +164,41 @@ impl LinkNode {
         Ok(())
     }
 
-    /// Returns the effective configs of a topic. See [`Core::topic_config`].
+    /// Returns the effective configs of a topic. See `Partitions::topic_config`.
     pub fn topic_config(&self, topic: &Topic) -> Arc<TopicConfig> {
-        self.0.topic_config(topic)
+        self.0.partitions.topic_config(topic)
     }
 
-    /// Returns a partition's name for logs and errors. See [`Core::partition_name`].
+    /// Returns a partition's name for logs and errors. See `LocalNode::partition_name`.
     pub fn partition_name(&self, id: PartitionId) -> PartitionName {
-        self.0.partition_name(id)
+        self.0.node.partition_name(id)
     }
 
     /// Returns a partition's start and end offsets according to the leader. See
-    /// [`Core::leader_ends`].
+    /// `Routing::leader_ends`.
     pub fn leader_ends(&self, id: PartitionId) -> BoxFuture<'_, Result<Ends, ErrorCode>> {
-        self.0.leader_ends(id)
+        self.0.routing.leader_ends(id)
     }
 
     /// Asks a partition's leader for the first record that has arrived at `at_least` or later. See
-    /// [`Core::leader_arrived_since`].
+    /// `Routing::leader_arrived_since`.
     pub fn leader_offset_at(
         &self,
         id: PartitionId,
         at_least: TimestampMs,
     ) -> BoxFuture<'_, Option<Offset>> {
-        self.0.leader_arrived_since(id, at_least)
+        self.0.routing.leader_arrived_since(id, at_least)
     }
 
-    /// Returns a reader of a partition's records, wherever the replicas are. See [`Core::reader`].
+    /// Returns a reader of a partition's records, wherever the replicas are. See `Routing::reader`.
     pub fn reader(&self, id: PartitionId) -> Result<Reader, ErrorCode> {
-        self.0.reader(id)
+        self.0.routing.reader(id)
     }
 
     /// Returns the access for appending to a partition, locally or through the queue to the leader.
-    /// See [`Core::queued_writer`].
+    /// See `Routing::queued_writer`.
     pub fn queued_writer(&self, id: PartitionId) -> Result<PartitionAccess, ErrorCode> {
-        self.0.queued_writer(id)
+        self.0.routing.queued_writer(id)
     }
 
     /// Returns [`SET_ASIDE_TOPIC`], or `None` if no link has created that topic yet.

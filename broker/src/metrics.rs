@@ -114,7 +114,7 @@ async fn refresh_lag(core: Arc<Core>, groups: Groups, total: IntGaugeVec, by_top
         remote.extend(shares.values().flatten().map(|offset| offset.partition));
         remote.sort_unstable();
         remote.dedup();
-        remote.retain(|id| !core.reads_here(*id));
+        remote.retain(|id| !core.routing.reads_here(*id));
         let asked = u32::try_from(remote.len() + share_count).unwrap_or(u32::MAX);
         let pause = REFRESH_INTERVAL + END_REQUEST_PAUSE * asked;
 
@@ -168,7 +168,8 @@ async fn read_shares(
 /// Asks the leaders for the ends of `ids`. Each result is added to `ends` on arrival, so a
 /// cancellation keeps the progress.
 async fn ask_ends(core: &Core, ids: Vec<PartitionId>, ends: &mut BTreeMap<PartitionId, Offset>) {
-    let requests = stream::iter(ids).map(|id| async move { (id, core.leader_end(id).await) });
+    let requests =
+        stream::iter(ids).map(|id| async move { (id, core.routing.leader_end(id).await) });
     let mut responses = requests.buffer_unordered(END_REQUESTS_MAX);
     while let Some((id, end)) = responses.next().await {
         if let Ok(end) = end {
@@ -219,7 +220,7 @@ impl GatewayGauges {
     }
 
     fn refresh(&self, core: &Core, image: &mainstem_metadata::Image) {
-        self.is_gateway.set(core.is_gateway().into());
+        self.is_gateway.set(core.node.is_gateway().into());
         self.registered.set(count(image.gateways().count()));
         self.live.set(count(image.live_gateways().count()));
     }
@@ -297,7 +298,7 @@ impl Gauges {
             .take(TOPIC_LABELS_MAX)
             .copied()
             .collect();
-        let stored = core.stored_sizes();
+        let stored = core.partitions.stored_sizes();
         let bytes: u64 = stored.bytes_by_topic.values().sum();
         self.partitions.set(count(stored.partitions));
         self.log_bytes.set(count(bytes));

@@ -87,7 +87,7 @@ impl RunningListeners {
         loop {
             images.borrow_and_update();
             let is_calm = isolated_checks == 0
-                && !core.is_decommissioning()
+                && !core.cluster_admin.is_decommissioning()
                 && !core.replication.is_near_isolation(CALM_INTERVAL);
             if is_calm {
                 tokio::select! {
@@ -102,7 +102,8 @@ impl RunningListeners {
             // Isolation counts only from the second check, because after a pause of the process the
             // connections may be back by then.
             let was_isolated = isolated_checks >= 2;
-            isolated_checks = u32::from(core.is_isolated()) * isolated_checks.saturating_add(1);
+            isolated_checks =
+                u32::from(core.replication.is_isolated()) * isolated_checks.saturating_add(1);
             let is_isolated = isolated_checks >= 2;
             if was_isolated != is_isolated {
                 log_isolation(is_isolated, &core.replication.readiness());
@@ -116,8 +117,8 @@ impl RunningListeners {
             // Clients are counted, not connections: health checks and rejected clients would keep a
             // drain from ending.
             let clients = broker.mqtt().connected_clients();
-            core.set_mqtt_clients(clients as u64);
-            if !core.is_decommissioning() {
+            core.cluster_admin.set_mqtt_clients(clients as u64);
+            if !core.cluster_admin.is_decommissioning() {
                 pacer.credit = 0.0;
             } else if clients > 0 {
                 pacer.step(&self.mqtt, f64::from(rate));
@@ -190,7 +191,7 @@ pub(super) fn others_serve(core: &Core, peers: &Peers) -> bool {
             && broker.sideline.is_none()
             && peers.is_connected(broker.id)
     });
-    is_serving && !core.is_isolated()
+    is_serving && !core.replication.is_isolated()
 }
 
 fn log_isolation(is_isolated: bool, reasons: &[String]) {

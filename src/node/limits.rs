@@ -16,8 +16,10 @@ pub(super) async fn follow(serving: RunningListeners, broker: Broker) {
     loop {
         apply_metadata(&core.log, config, &core.metadata);
         let per_ip = config.security.connections_per_ip_max;
-        let per_ip = core.in_force("max.connections.per.ip", per_ip);
-        let kafka = core.in_force("max.connections", config.kafka.connections_max);
+        let per_ip = core.node.in_force("max.connections.per.ip", per_ip);
+        let kafka = core
+            .node
+            .in_force("max.connections", config.kafka.connections_max);
         for listening in &serving.kafka {
             listening.set_limits(kafka, per_ip);
         }

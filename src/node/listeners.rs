@@ -304,7 +304,7 @@ impl ClientListeners {
             registry: registry.clone(),
         })?;
         if let Some(pacer) = mqtt.pacer() {
-            broker.core().pace_forwarding(pacer);
+            broker.core().routing.pace_forwarding(pacer);
         }
 
         let mut serving = RunningListeners::default();

@@ -400,11 +400,11 @@ impl Node {
         }
         let mut closed = Ok(());
         match self.log.close().await {
-            Ok(()) => self.core.note_clean_stop().await,
+            Ok(()) => self.core.replication.note_clean_stop().await,
             Err(error) => {
                 tracing::error!(%error, "failed to close the log cleanly; the next start recovers it");
                 closed = Err(format!("failed to close the log: {error}"));
-                if let Err(error) = self.core.note_disk_failure().await {
+                if let Err(error) = self.core.replication.note_disk_failure().await {
                     tracing::error!(%error, "failed to record the disk failure in the incarnation file");
                 }
             }

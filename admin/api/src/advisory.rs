@@ -73,7 +73,7 @@ pub(super) fn of_node(node: &Started) -> BTreeSet<Advisory> {
         });
     }
 
-    let held = node.core.describe_held_topics();
+    let held = node.core.maintenance.describe_held_topics();
     found.extend(held.into_iter().map(|text| Advisory {
         severity: Severity::Degraded,
         text,

@@ -39,7 +39,7 @@ pub struct Remove {
 
 async fn status_of(call: &Call, node: i32) -> Reply {
     let core = call.admin().node()?.core.clone();
-    let status = core.drain_status(BrokerId(node)).await;
+    let status = core.cluster_admin.drain_status(BrokerId(node)).await;
     Ok(as_json(&status?))
 }
 
@@ -53,7 +53,9 @@ pub(super) async fn status(mut call: Call) -> Reply {
 pub(super) async fn drain(mut call: Call) -> Reply {
     let Drain { node, cancel } = call.json(BODY_BYTES_MAX).await?;
     let core = call.admin().node()?.core.clone();
-    core.set_draining(BrokerId(node), !cancel).await?;
+    core.cluster_admin
+        .set_draining(BrokerId(node), !cancel)
+        .await?;
     let operation = if cancel { "cancel-drain" } else { "drain" };
     call.audit(operation, &format!("node {node}"));
     status_of(&call, node).await
@@ -64,9 +66,9 @@ pub(super) async fn remove(mut call: Call) -> Reply {
     let core = call.admin().node()?.core.clone();
     let node = BrokerId(asked.node);
     if asked.validate_only {
-        core.check_removal(node).await?;
+        core.cluster_admin.check_removal(node).await?;
     } else {
-        core.remove_node(node, asked.force).await?;
+        core.cluster_admin.remove_node(node, asked.force).await?;
         call.audit("remove", &format!("node {node}"));
     }
     status_of(&call, asked.node).await

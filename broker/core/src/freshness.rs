@@ -52,7 +52,7 @@ impl SharedBarriers {
 impl LocalNode {
     /// Waits until the image holds all that was committed before the call. Returns false if no
     /// majority has confirmed that in time.
-    pub(crate) async fn has_current_metadata(&self) -> bool {
+    pub async fn has_current_metadata(&self) -> bool {
         if self.peers.is_none() {
             return true;
         }

@@ -4,8 +4,8 @@
 //! of other nodes, tiered storage, and the runtime of coordinators. The crate knows no group,
 //! session or user.
 //!
-//! [`Core`] creates the parts below and delegates to them. Each part owns its state, and holds only
-//! the parts that its arrow names, and `LocalNode`:
+//! [`Core`] creates the parts below, and exposes them as fields. Each part owns its state, and
+//! holds only the parts that its arrow names, and `LocalNode`:
 //!
 //! ```text
 //! FetchPath     -> Gateway, Routing, Tiering, Partitions    fetches and offset look-ups
@@ -28,11 +28,11 @@
 //! coordinators, queries, the gateway fence and the restore of a tier stand above [`Core`].
 //!
 //! Compaction and retention send queries to tasks that the higher crates start, with
-//! [`Core::hold_compaction_for`], [`Core::hold_deletion_for`] and
-//! [`tier::upload::Uploads::set_local_reader`].
+//! [`partition::maintenance::Maintenance::hold_compaction_for`],
+//! [`partition::Partitions::hold_deletion_for`] and [`tier::upload::Uploads::set_local_reader`].
 //!
-//! Two hooks lead to higher crates: [`rights::set_authorizer`] and [`Core::serve_appends`]. Both are
-//! released, run after the start, and change the result of [`Core::rights`] or [`Core::queued_writer`]
+//! Two hooks lead to higher crates: [`rights::set_authorizer`] and [`routing::Routing::serve_appends`]. Both are
+//! released, run after the start, and change the result of [`Core::rights`] or [`routing::Routing::queued_writer`]
 //! for every request, so the parts must store the hooks. Pass any new dependency to a constructor
 //! instead.
 //!

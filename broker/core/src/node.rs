@@ -20,7 +20,7 @@ use uuid::Uuid;
 use crate::{ErrorCode, TopicError, freshness::SharedBarriers, pauses::RoundTrips};
 
 /// The handles of this node's services. The base refers to no part of the core.
-pub(crate) struct LocalNode {
+pub struct LocalNode {
     pub(crate) env: Env,
     pub(crate) config: Arc<Config>,
     pub(crate) metadata: Metadata,
@@ -63,7 +63,7 @@ impl LocalNode {
     }
 
     /// Whether this node is a gateway.
-    pub(crate) fn is_gateway(&self) -> bool {
+    pub fn is_gateway(&self) -> bool {
         self.config.cluster.roles.is_gateway()
     }
 
@@ -80,12 +80,12 @@ impl LocalNode {
 
     /// Returns a partition's name for messages. The call allocates, so use it only when a message
     /// is written.
-    pub(crate) fn partition_name(&self, id: PartitionId) -> PartitionName {
+    pub fn partition_name(&self, id: PartitionId) -> PartitionName {
         self.image().partition_name(id)
     }
 
     /// Waits up to `limit` for this node's image to reach `version`. Returns false on a timeout.
-    pub(crate) async fn has_applied(&self, version: u64, limit: Duration) -> bool {
+    pub async fn has_applied(&self, version: u64, limit: Duration) -> bool {
         let mut changes = self.metadata.changes();
         let applied = async {
             while self.image().version < version {
@@ -98,7 +98,7 @@ impl LocalNode {
 
     /// Returns the effective value of one of [`RUN_TIME_KEYS`] at this node. `configured` is the
     /// value in the node's configuration.
-    pub(crate) fn in_force<T: FromStr>(&self, name: &str, configured: T) -> T {
+    pub fn in_force<T: FromStr>(&self, name: &str, configured: T) -> T {
         in_force(&self.image(), self.node_id(), name, configured)
     }
 
@@ -120,7 +120,7 @@ impl LocalNode {
 
     /// Runs a change to completion even if the caller is cancelled, because a change of the
     /// metadata must also reach the log.
-    pub(crate) async fn to_the_end<T: Send + 'static>(
+    pub async fn to_the_end<T: Send + 'static>(
         &self,
         name: &'static str,
         change: impl Future<Output = Result<T, TopicError>> + Send + 'static,

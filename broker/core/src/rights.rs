@@ -120,7 +120,7 @@ pub trait NamesTopic {
 }
 
 /// Decides whether a caller has a right: by the ACLs with security, and by a fixed rule without.
-pub(crate) struct Authorization {
+pub struct Authorization {
     node: Arc<LocalNode>,
     /// The ACLs, which the security crate installs after the start. Empty without security. The
     /// reference is weak because the authorizer holds the core.
@@ -164,7 +164,7 @@ impl Authorization {
     /// Whether an operation is allowed without security. Everything is allowed except reading or
     /// changing a secret topic. Such a topic outlives security, and other nodes of the cluster may
     /// have security enabled.
-    pub(crate) fn allows_unsecured(&self, operation: Operation, resource: Resource<'_>) -> bool {
+    pub fn allows_unsecured(&self, operation: Operation, resource: Resource<'_>) -> bool {
         let Resource::Topic(name) = resource else {
             return true;
         };

@@ -95,12 +95,12 @@ pub(crate) async fn start_with(
         origin: TopicOrigin::Admin,
         configs: BTreeMap::new(),
     };
-    let topic = core.ensure_topic(new).await.expect("a topic");
+    let topic = core.topic_admin.ensure_topic(new).await.expect("a topic");
     let id = PartitionId {
         topic: topic.id,
         index: PartitionIndex(0),
     };
-    let partition = core.partition(id).expect("open");
+    let partition = core.partitions.partition(id).expect("open");
     (core, id, partition)
 }
 

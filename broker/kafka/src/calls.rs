@@ -9,19 +9,19 @@ use mainstem_record::{
 
 use crate::*;
 
-/// Defines methods that call the method of [`Core`] with the same name.
+/// Defines methods that call the method of the same name on a part of [`Core`].
 macro_rules! delegate {
-    ($(fn $name:ident($($arg:ident: $type:ty),*) -> $out:ty;)+) => {$(
-        #[doc = concat!("See [`Core::", stringify!($name), "`].")]
+    ($(fn $part:ident.$name:ident($($arg:ident: $type:ty),*) -> $out:ty;)+) => {$(
+        #[doc = concat!("See the method of [`Core::", stringify!($part), "`].")]
         #[inline]
         pub fn $name(&self, $($arg: $type),*) -> $out {
-            self.core.$name($($arg),*)
+            self.core.$part.$name($($arg),*)
         }
     )+};
-    ($(async fn $name:ident($($arg:ident: $type:ty),*) -> $out:ty;)+) => {$(
-        #[doc = concat!("See [`Core::", stringify!($name), "`].")]
+    ($(async fn $part:ident.$name:ident($($arg:ident: $type:ty),*) -> $out:ty;)+) => {$(
+        #[doc = concat!("See the method of [`Core::", stringify!($part), "`].")]
         pub async fn $name(&self, $($arg: $type),*) -> $out {
-            self.core.$name($($arg),*).await
+            self.core.$part.$name($($arg),*).await
         }
     )+};
 }
@@ -30,57 +30,76 @@ macro_rules! delegate {
 
 impl KafkaBroker {
     delegate! {
-        fn allows_unsecured(operation: Operation, resource: Resource<'_>) -> bool;
-        fn image() -> Arc<Image>;
-        fn node_id() -> BrokerId;
-        fn is_gateway() -> bool;
-        fn has_lost_controller() -> bool;
-        fn is_isolated() -> bool;
-        fn endpoint(listener: &str, id: BrokerId) -> Option<BrokerEndpoint>;
-        fn live_gateways(listener: &str) -> Vec<BrokerEndpoint>;
-        fn cluster(listener: &str) -> ClusterInfo;
-        fn leader_hint(topic: &TopicRef<'_>, index: PartitionIndex) -> Option<LeaderHint>;
-        fn gateway_view(listener: &str) -> Option<GatewayView>;
-        fn placement(topic: &TopicRef<'_>, index: PartitionIndex) -> Option<Placement>;
-        fn unfenced_brokers() -> Vec<BrokerId>;
-        fn fetch_follower(
-            partition: (&TopicRef<'_>, PartitionIndex),
-            request: (LeaderEpoch, Isolation),
-            consumer: (&str, Offset)
+        fn authorization.allows_unsecured(operation: Operation, resource: Resource<'_>) -> bool;
+        fn node.is_gateway() -> bool;
+        fn replication.has_lost_controller() -> bool;
+        fn replication.is_isolated() -> bool;
+        fn node.endpoint(listener: &str, id: BrokerId) -> Option<BrokerEndpoint>;
+        fn node.live_gateways(listener: &str) -> Vec<BrokerEndpoint>;
+        fn node.cluster(listener: &str) -> ClusterInfo;
+        fn node.leader_hint(topic: &TopicRef<'_>, index: PartitionIndex) -> Option<LeaderHint>;
+        fn gateway.gateway_view(listener: &str) -> Option<GatewayView>;
+        fn gateway.placement(topic: &TopicRef<'_>, index: PartitionIndex) -> Option<Placement>;
+        fn gateway.unfenced_brokers() -> Vec<BrokerId>;
+        fn fetch_path.fetch_follower(
+            topic: &TopicRef<'_>,
+            index: PartitionIndex,
+            current_leader_epoch: LeaderEpoch,
+            isolation: Isolation,
+            rack: &str,
+            from: Offset
         ) -> Option<FetchPartition>;
     }
 
     delegate! {
-        async fn newest_image() -> Result<Arc<Image>, TopicError>;
-        async fn has_current_metadata() -> bool;
-        async fn elect_leaders(
+        async fn cluster_admin.newest_image() -> Result<Arc<Image>, TopicError>;
+        async fn cluster_admin.elect_leaders(
             election: Election,
             partitions: &[PartitionId],
             give_up: impl Future<Output = ()>
         ) -> Result<BTreeMap<PartitionId, Result<(), TopicError>>, TopicError>;
-        async fn leader_end(id: PartitionId) -> Result<Offset, ErrorCode>;
-        async fn log_dir() -> LogDir;
-        async fn quorum() -> Result<Quorum, TopicError>;
-        async fn reassign(
+        async fn routing.leader_end(id: PartitionId) -> Result<Offset, ErrorCode>;
+        async fn cluster_admin.log_dir() -> LogDir;
+        async fn cluster_admin.quorum() -> Result<Quorum, TopicError>;
+        async fn cluster_admin.reassign(
             targets: Vec<(PartitionId, Option<Vec<BrokerId>>)>
         ) -> Result<Vec<Result<(), TopicError>>, TopicError>;
-        async fn placement_to_produce(
+        async fn gateway.placement_to_produce(
             topic: &TopicRef<'_>,
             index: PartitionIndex
         ) -> Option<Placement>;
-        async fn init_producer_id() -> Result<(ProducerId, ProducerEpoch), ErrorCode>;
+        async fn produce_path.init_producer_id() -> Result<(ProducerId, ProducerEpoch), ErrorCode>;
+    }
+
+    /// Returns the current metadata image.
+    #[inline]
+    pub fn image(&self) -> Arc<Image> {
+        self.core.image()
+    }
+
+    /// This node's id.
+    #[inline]
+    pub fn node_id(&self) -> BrokerId {
+        self.core.node_id()
+    }
+
+    /// Like [`Self::newest_image`], but shares the round trip with other callers, and returns false
+    /// after two seconds. A client may be told that an offset or an epoch does not exist only after
+    /// this check, because a replaced leader does not know those of its successor.
+    pub async fn has_current_metadata(&self) -> bool {
+        Box::pin(self.core.node.has_current_metadata()).await
     }
 
     /// Returns the topic in the current image, or Kafka's code for an unknown name or id.
     #[inline]
     pub fn find_topic(&self, topic: &TopicRef<'_>) -> Result<Arc<Topic>, ErrorCode> {
-        self.core.find_topic(&self.core.image(), topic)
+        topic.resolve(&self.core.image())
     }
 
     /// Returns a count that grows whenever a partition becomes readable on this node.
     #[inline]
     pub fn opened_partitions_count(&self) -> u64 {
-        *self.core.opened_partitions().borrow()
+        *self.core.routing.opened_partitions().borrow()
     }
 
     /// Adds records that are sent to a client to the traffic of `topic`.
@@ -96,23 +115,28 @@ impl KafkaBroker {
 
     /// Starts accepting the channels of gateways.
     pub fn serve_tunnels(&self, accept: Acceptor) {
-        self.core.serve_tunnels(self.security.is_some(), accept);
+        self.core
+            .gateway
+            .serve_tunnels(self.security.is_some(), accept);
     }
 
     /// Resolves the topic that a Produce names by id. An unknown id is looked up again in the
     /// newest metadata, so that a later batch cannot overtake a rejected first batch.
     pub async fn topic_to_produce(&self, id: TopicId) -> Result<Arc<Topic>, ErrorCode> {
         let topic = TopicRef::Id(id);
-        self.core.topic_to_produce(&topic, PartitionIndex(0)).await
+        self.core
+            .partitions
+            .topic_to_produce(&topic, PartitionIndex(0))
+            .await
     }
 
-    /// See [`Core::unregister`].
+    /// See `ClusterAdmin::unregister`.
     pub async fn unregister(&self, caller: &Caller, id: BrokerId) -> Result<(), TopicError> {
         let permit = self.core.rights(caller).cluster(op::Alter)?;
-        self.core.unregister(permit, id).await
+        self.core.cluster_admin.unregister(permit, id).await
     }
 
-    /// Serves `OffsetFetch`: like [`Groups::fetch_offsets`], but with [`Core::moved_commits`].
+    /// Serves `OffsetFetch`: like [`Groups::fetch_offsets`], but with `FetchPath::moved_commits`.
     pub async fn fetch_shown_offsets(
         &self,
         caller: &Caller,
@@ -140,7 +164,7 @@ impl KafkaBroker {
         }
 
         let offsets = commits.iter().map(|(id, commit)| (*id, commit.offset));
-        let moving = self.core.moved_commits(offsets.collect());
+        let moving = Box::pin(self.core.fetch_path.moved_commits(offsets.collect()));
         let moved = moving.await;
         for (id, commit) in commits {
             if let Some(offset) = moved.get(&id) {
@@ -153,7 +177,7 @@ impl KafkaBroker {
         Ok(topics)
     }
 
-    /// See [`Core::alter_configs`].
+    /// See `ConfigAdmin::alter_configs`.
     pub async fn alter_configs(
         &self,
         caller: &Caller,
@@ -165,10 +189,13 @@ impl KafkaBroker {
             .core
             .rights(caller)
             .configs(op::AlterConfigs, resource)?;
-        self.core.alter_configs(permit, ops, validate_only).await
+        self.core
+            .config_admin
+            .alter_configs(permit, ops, validate_only)
+            .await
     }
 
-    /// See [`Core::replace_configs`].
+    /// See `ConfigAdmin::replace_configs`.
     pub async fn replace_configs(
         &self,
         caller: &Caller,
@@ -181,11 +208,12 @@ impl KafkaBroker {
             .rights(caller)
             .configs(op::AlterConfigs, resource)?;
         self.core
+            .config_admin
             .replace_configs(permit, configs, validate_only)
             .await
     }
 
-    /// See [`Core::describe_configs`] and [`disk_share::show_in_configs`].
+    /// See `ConfigAdmin::describe_configs` and [`disk_share::show_in_configs`].
     pub fn describe_configs(
         &self,
         caller: &Caller,
@@ -196,7 +224,7 @@ impl KafkaBroker {
             .core
             .rights(caller)
             .configs(op::DescribeConfigs, resource)?;
-        let mut entries = self.core.describe_configs(permit, keys)?;
+        let mut entries = self.core.config_admin.describe_configs(permit, keys)?;
         if let ConfigResource::Topic(name) = resource
             && let Some(topic) = self.core.image().topic(name)
         {
@@ -205,7 +233,7 @@ impl KafkaBroker {
         Ok(entries)
     }
 
-    /// See [`Core::create_partitions`].
+    /// See `TopicAdmin::create_partitions`.
     pub async fn create_partitions(
         &self,
         caller: &Caller,
@@ -216,6 +244,7 @@ impl KafkaBroker {
         let check = |request| self.core.rights(caller).topic(op::Alter, request);
         let requests = requests.into_iter().map(check).collect();
         self.core
+            .topic_admin
             .create_partitions(requests, validate_only, quota)
             .await
     }
@@ -231,7 +260,7 @@ impl KafkaBroker {
             .await
     }
 
-    /// See [`Core::create_topics`].
+    /// See `TopicAdmin::create_topics`.
     pub async fn create_topics_within(
         &self,
         caller: &Caller,
@@ -242,11 +271,12 @@ impl KafkaBroker {
         let check = |request| self.core.rights(caller).topic(op::CreateTopic, request);
         let requests = requests.into_iter().map(check).collect();
         self.core
+            .topic_admin
             .create_topics(requests, validate_only, quota)
             .await
     }
 
-    /// See [`Core::auto_create_topics`].
+    /// See `TopicAdmin::auto_create_topics`.
     pub async fn auto_create_topics(
         &self,
         caller: &Caller,
@@ -254,10 +284,10 @@ impl KafkaBroker {
     ) -> Vec<Result<Arc<Topic>, TopicError>> {
         let check = |name| self.core.rights(caller).topic(op::CreateTopic, name);
         let names = names.iter().map(String::as_str).map(check).collect();
-        self.core.auto_create_topics(names).await
+        self.core.topic_admin.auto_create_topics(names).await
     }
 
-    /// See [`Core::delete_topics`].
+    /// See `TopicAdmin::delete_topics`.
     pub async fn delete_topics(
         &self,
         caller: &Caller,
@@ -269,7 +299,7 @@ impl KafkaBroker {
             .into_iter()
             .map(|topic| topic.and_then(check))
             .collect();
-        self.core.delete_topics(topics, quota).await
+        self.core.topic_admin.delete_topics(topics, quota).await
     }
 
     /// See [`Transactions::verify_transaction`].

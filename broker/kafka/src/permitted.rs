@@ -18,7 +18,7 @@ impl KafkaBroker {
         self.core.rights(caller)
     }
 
-    /// See [`Core::fetch_partition`].
+    /// See `FetchPath::fetch_partition`.
     #[inline]
     pub fn fetch_partition(
         &self,
@@ -28,10 +28,11 @@ impl KafkaBroker {
         isolation: Isolation,
     ) -> Result<FetchPartition, ErrorCode> {
         self.core
+            .fetch_path
             .fetch_partition(topic, index, current_leader_epoch, isolation)
     }
 
-    /// See [`Core::list_offset`].
+    /// See `FetchPath::list_offset`.
     pub async fn list_offset(
         &self,
         topic: Permit<op::Describe, TopicRef<'_>>,
@@ -41,11 +42,12 @@ impl KafkaBroker {
         query: OffsetQuery,
     ) -> Result<FoundOffset, ErrorCode> {
         self.core
-            .list_offset((topic, index), current_leader_epoch, isolation, query)
+            .fetch_path
+            .list_offset(topic, index, current_leader_epoch, isolation, query)
             .await
     }
 
-    /// See [`Core::epoch_end`].
+    /// See `FetchPath::epoch_end`.
     pub fn epoch_end(
         &self,
         topic: Permit<op::DescribeEpochs, TopicRef<'_>>,
@@ -54,21 +56,25 @@ impl KafkaBroker {
         asked: LeaderEpoch,
     ) -> Result<(LeaderEpoch, Offset), ErrorCode> {
         self.core
-            .epoch_end((topic, index), current_leader_epoch, asked)
+            .fetch_path
+            .epoch_end(topic, index, current_leader_epoch, asked)
     }
 
-    /// See [`Core::delete_records`].
+    /// See `FetchPath::delete_records`.
     pub async fn delete_records(
         &self,
         topic: Permit<op::Delete, TopicRef<'_>>,
         index: PartitionIndex,
         before: Offset,
     ) -> Result<Offset, ErrorCode> {
-        self.core.delete_records((topic, index), before).await
+        self.core
+            .fetch_path
+            .delete_records(topic, index, before)
+            .await
     }
 
-    /// See [`Core::produce`]. Returns the core's own future, because this runs for every batch.
-    /// A transactional batch needs [`KafkaBroker::verify_transaction`] first.
+    /// See `ProducePath::produce`. Returns the core's own future, because this runs for every
+    /// batch. A transactional batch needs [`KafkaBroker::verify_transaction`] first.
     #[inline]
     pub fn produce(
         &self,
@@ -78,14 +84,16 @@ impl KafkaBroker {
         batch: Bytes,
         acks: Acks,
     ) -> impl Future<Output = Result<ProduceTicket, ProduceError>> {
-        self.core.produce(verified, topic, index, batch, acks)
+        self.core
+            .produce_path
+            .produce(verified, topic, index, batch, acks)
     }
 
     /// Appends a batch that the gateway `origin` relays for `caller`.
     ///
     /// # Errors
     /// NOT_LEADER_OR_FOLLOWER if a later batch of the same producer may have come through another
-    /// gateway, and the errors of [`Core::produce`].
+    /// gateway, and the errors of `ProducePath::produce`.
     pub async fn produce_relayed(
         &self,
         origin: &Origin,
@@ -99,7 +107,11 @@ impl KafkaBroker {
         let admitted = fence
             .admit(&self.core, (origin, caller), (topic.get(), index))
             .await?;
-        let ticket = self.core.produce(None, topic, index, batch, acks).await?;
+        let ticket = self
+            .core
+            .produce_path
+            .produce(None, topic, index, batch, acks)
+            .await?;
         admitted.map_or(Ok(()), |admitted| fence.confirm(admitted))?;
         Ok(ticket)
     }

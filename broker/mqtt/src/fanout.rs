@@ -58,7 +58,7 @@ impl Round for Plans {
         let sessions = self.subscribers.sessions.read();
         let groups = self.subscribers.groups.read();
         // I-MQTT-14: no filter can be added between this check and the last match.
-        if omitted.is_some_and(|omitted| !how.core.wants_none_of(how.partition, omitted)) {
+        if omitted.is_some_and(|omitted| !how.core.routing.wants_none_of(how.partition, omitted)) {
             return None;
         }
 

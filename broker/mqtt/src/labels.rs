@@ -42,7 +42,7 @@ impl TopicLabels {
         let image = core.image();
         let topic = image.topic_by_id(partition.topic)?;
         if !topic.is_presence()
-            && !mapping::is_readable(mapping::access(topic, &core.topic_config(topic)))
+            && !mapping::is_readable(mapping::access(topic, &core.partitions.topic_config(topic)))
         {
             return None;
         }

@@ -96,7 +96,7 @@ impl LeaderAppends {
         if appends.len() < items.len() {
             // The remaining items have not reached the log. QoS 0 publishes follow a leadership
             // that has moved, but do not wait for a leader that accepts no appends.
-            let error = if has_led && matches!(self.core.leader(id), Leader::Here(_)) {
+            let error = if has_led && matches!(self.core.routing.leader(id), Leader::Here(_)) {
                 AppendError::NotLeader
             } else {
                 AppendError::NotLeaderUnwritten
@@ -109,7 +109,7 @@ impl LeaderAppends {
     /// Returns the partition if this node leads it. For a partition of `__mqtt_sessions`, also
     /// waits for the right to admit records.
     async fn lead(&self, id: PartitionId) -> Option<(Partition, Option<Admission<'_>>)> {
-        let Leader::Here(partition) = self.core.leader(id) else {
+        let Leader::Here(partition) = self.core.routing.leader(id) else {
             return None;
         };
         if id != self.sessions.store.partition_id(id.index) {
@@ -117,7 +117,7 @@ impl LeaderAppends {
         }
         let admission = self.sessions.admission(id.index, &partition).await;
         // The wait may have outlasted a failover.
-        let Leader::Here(partition) = self.core.leader(id) else {
+        let Leader::Here(partition) = self.core.routing.leader(id) else {
             return None;
         };
         Some((partition, Some(admission.ok()?)))

@@ -150,7 +150,7 @@ impl LinkStore {
     pub fn load<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<Bytes>, ErrorCode>> {
         Box::pin(async move {
             let id = self.partition(name);
-            let end = self.0.core.partition(id)?.ends().log_end;
+            let end = self.0.core.partitions.partition(id)?.ends().log_end;
             self.0.sessions.owners.wait_applied(id.index, end).await?;
             Ok(self.0.checkpoints.0.lock().get(name).cloned())
         })

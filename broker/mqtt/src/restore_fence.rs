@@ -39,7 +39,7 @@ pub(crate) async fn check_run(core: &Arc<Core>, run: Uuid) -> Result<(), AppendE
     if core.image().is_restoring_in(run) {
         return Ok(());
     }
-    match core.newest_image().await {
+    match core.cluster_admin.newest_image().await {
         Ok(image) if image.is_restoring_in(run) => Ok(()),
         Ok(_) => Err(AppendError::InvalidProducerEpoch),
         Err(_) => Err(AppendError::NotLeader),

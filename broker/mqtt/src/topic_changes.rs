@@ -92,7 +92,7 @@ impl TopicChanges {
     ) -> impl Future<Output = ()> + Send + 'static + use<> {
         let watcher = self.clone();
         let mut changes = watcher.core.metadata.changes();
-        let mut opened = watcher.core.opened_partitions();
+        let mut opened = watcher.core.routing.opened_partitions();
         let mut last = watcher.core.image();
         let mut all = watcher.seen(&last, &last.changed_topics(&Image::default()));
         watcher.router.followed.send_replace(last.version);
@@ -114,7 +114,7 @@ impl TopicChanges {
                 // held, the partitions of every topic in the image are open.
                 let topics_stand_still = watcher.core.topic_admin.change_lock.lock().await;
                 // Take the awaited topics before the image, so that the image has all of them.
-                let awaited = is_again.then(|| watcher.core.take_awaited_topics());
+                let awaited = is_again.then(|| watcher.core.routing.take_awaited_topics());
                 let image = watcher.core.image();
 
                 let ids = topics_to_look_at(&last, &image);
@@ -263,7 +263,7 @@ impl TopicChanges {
         since: TimestampMs,
     ) {
         let start = loop {
-            let start = self.core.arrived_since(id, since).await;
+            let start = self.core.routing.arrived_since(id, since).await;
             if start.is_some() || self.core.image().partition(id).is_none() {
                 break start;
             }

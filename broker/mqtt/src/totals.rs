@@ -22,7 +22,7 @@ impl MqttTotals {
     /// Computes this node's totals of expired sessions, dropped messages and stored records for
     /// `$SYS`.
     pub(crate) fn of(core: &Core, metrics: &MqttMetrics) -> Self {
-        let stored = core.stored_sizes();
+        let stored = core.partitions.stored_sizes();
         Self {
             sessions_expired: metrics.sessions_expired.get(),
             messages_dropped: metrics.drops.messages(),

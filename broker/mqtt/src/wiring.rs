@@ -239,7 +239,7 @@ impl Mqtt {
         });
 
         let appender = Arc::downgrade(&leader);
-        core.serve_appends(appender);
+        core.routing.serve_appends(appender);
         retained.start().await;
         wills.start();
         let observers = (coordinator, links.clone(), presence.clone());

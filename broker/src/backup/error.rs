@@ -207,7 +207,7 @@ pub(super) fn unavailable(
     cause: impl std::error::Error + Send + Sync + 'static,
 ) -> BackupError {
     BackupError::Unavailable {
-        partition: core.partition_name(id),
+        partition: core.node.partition_name(id),
         cause: Box::new(cause),
     }
 }

@@ -164,7 +164,7 @@ pub(super) async fn check_raisable(core: &Arc<Core>, catalog: &Catalog) -> Resul
             .partition(id)
             .and_then(|record| record.restored);
         if restored.is_some_and(|restored| restored.base < log_end) {
-            return Err(BackupError::RecordsInGap(core.partition_name(id)));
+            return Err(BackupError::RecordsInGap(core.node.partition_name(id)));
         }
     }
     Ok(())
@@ -188,7 +188,7 @@ pub(super) async fn raise(core: &Core, catalog: &Catalog) -> Result<Vec<String>,
     }
 
     if let Some((id, _)) = too_low(&core.image(), catalog).first() {
-        return Err(BackupError::RecordsInGap(core.partition_name(*id)));
+        return Err(BackupError::RecordsInGap(core.node.partition_name(*id)));
     }
 
     let topics = low.chunk_by(|(one, _), (next, _)| one.topic == next.topic);

@@ -245,7 +245,7 @@ impl Broker {
     }
 
     pub(super) fn archive(&self, url: Option<&str>) -> Result<Archive, BackupError> {
-        if self.core.is_gateway() {
+        if self.core.node.is_gateway() {
             return Err(BackupError::Gateway);
         }
         Archive::open(&self.core.env, &self.core.config, url).map_err(BackupError::StoreConfig)

@@ -138,7 +138,7 @@ impl Broker {
     ) -> Result<BackupInfo, BackupError> {
         // A resumed restore uses the original backup, because the store may have received a newer
         // backup since the interruption.
-        let begun = self.core.newest_image().await?.restore;
+        let begun = self.core.cluster_admin.newest_image().await?.restore;
         let resumed = begun.filter(|state| asked.resume && !state.is_finished);
         let backup = choose(archive, asked.backup.or(resumed.map(|state| state.backup))).await?;
         if disputed_sequence(archive, &backup.info.cluster_id)
@@ -269,7 +269,7 @@ impl Broker {
                 .any(|entry| entry.end > removed_below && !named.contains(&entry.id));
 
             if awaits_other || has_left_out {
-                return Err(BackupError::OtherRecords(self.core.partition_name(id)));
+                return Err(BackupError::OtherRecords(self.core.node.partition_name(id)));
             }
         }
         Ok(())
@@ -410,7 +410,7 @@ impl Broker {
         if self.lacking(id, sealed.id, sealed.epoch).is_none() {
             return Ok(());
         }
-        let partition = core.partition_name(id);
+        let partition = core.node.partition_name(id);
         Err(match imported {
             Ok(()) => BackupError::NotRecorded(partition),
             Err(error) => BackupError::NotImported { partition, error },

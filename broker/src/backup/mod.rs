@@ -328,7 +328,7 @@ impl Broker {
                         Some((found.log_end, record.epoch()))
                     })
                     .collect(),
-                retention: Some(Retention::of(&self.core.topic_config(topic))),
+                retention: Some(Retention::of(&self.core.partitions.topic_config(topic))),
                 gaps: image.inner_gaps(topic),
                 repartitions: image.mqtt_routes.repartition_ends(topic.id),
                 schema: image.schemas.get(&topic.id).cloned(),

@@ -341,7 +341,9 @@ impl Broker {
     /// nobody has acknowledged.
     async fn store_retained(&self) -> Result<(), BackupError> {
         if let Err(id) = self.mqtt.store_acknowledged_retained().await {
-            return Err(BackupError::RetainedNotStored(self.core.partition_name(id)));
+            return Err(BackupError::RetainedNotStored(
+                self.core.node.partition_name(id),
+            ));
         }
 
         self.mqtt.store_deferred_retained().await;
@@ -386,11 +388,11 @@ impl Broker {
 /// Whether this node has failed to replay a partition, or the partition has records at or after
 /// `from` without any intact replica.
 async fn is_corrupt(core: &Arc<Core>, id: PartitionId, from: Offset) -> bool {
-    if core.is_broken(id) {
+    if core.partitions.is_broken(id) {
         return true;
     }
     let probe = async {
-        let offsets = from..core.leader_ends(id).await.ok()?.committed_end;
+        let offsets = from..core.routing.leader_ends(id).await.ok()?.committed_end;
         let probed = Source::probe(core, id, &PartitionCut::EMPTY, offsets).await;
         probed.ok()?.0.pop()
     };
@@ -420,7 +422,7 @@ pub(super) async fn read_page(
             Ok(Ok(next)) => return Ok(next),
             Ok(Err(error)) => {
                 if is_corrupt(core, id, from).await {
-                    return Err(BackupError::Corrupt(core.partition_name(id)));
+                    return Err(BackupError::Corrupt(core.node.partition_name(id)));
                 }
                 unavailable(core, id, error)
             }

@@ -254,9 +254,9 @@ impl Broker {
         let mut tickets = Vec::new();
         for (id, records) in pending {
             // The restore may have just created the partition.
-            let opened = core.reader_when_open(id).await;
+            let opened = core.routing.reader_when_open(id).await;
             let writer = opened
-                .and_then(|_| core.queued_writer(id))
+                .and_then(|_| core.routing.queued_writer(id))
                 .map_err(|code| unavailable(core, id, code))?;
             for records in into_batches(records) {
                 let ack = Ack::Durable;

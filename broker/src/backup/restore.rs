@@ -379,7 +379,11 @@ impl Broker {
             offset_floor: gap.map(OffsetGap::floor),
             has_sparkplug_metrics: topic.has_sparkplug_metrics,
         };
-        let created = self.core.restore_topic(restored, histories).await;
+        let created = self
+            .core
+            .topic_admin
+            .restore_topic(restored, histories)
+            .await;
         created.map(drop)
     }
 

@@ -34,7 +34,7 @@ impl<'a> Retry<'a> {
 
     /// Pauses after a failed read of a partition. Returns false if the read must be given up.
     pub(super) async fn pause_for(&mut self, id: PartitionId) -> bool {
-        let has_leader = match self.core.leader(id) {
+        let has_leader = match self.core.routing.leader(id) {
             Leader::Here(_) | Leader::At(_) => true,
             Leader::Nobody => false,
             Leader::Unknown => return false,
@@ -62,7 +62,7 @@ impl<'a> Retry<'a> {
 pub(super) async fn ends_of(core: Arc<Core>, id: PartitionId) -> Result<Ends, BackupError> {
     let mut retry = Retry::begin(&core);
     loop {
-        let code = match core.leader_ends(id).await {
+        let code = match core.routing.leader_ends(id).await {
             Ok(ends) => return Ok(ends),
             Err(code) => code,
         };
@@ -76,7 +76,7 @@ pub(super) async fn ends_of(core: Arc<Core>, id: PartitionId) -> Result<Ends, Ba
 pub(super) async fn newest_image(core: &Arc<Core>) -> Result<Arc<Image>, BackupError> {
     let mut retry = Retry::begin(core);
     loop {
-        let error = match core.newest_image().await {
+        let error = match core.cluster_admin.newest_image().await {
             Err(error) if error.code == ErrorCode::NotController => error,
             result => return Ok(result?),
         };

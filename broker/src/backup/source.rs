@@ -266,7 +266,7 @@ impl<'a> Source<'a> {
     async fn read_once(&mut self, read: Read, isolation: Isolation) -> Result<Chunk, Unread> {
         let reader = match self.reader.take().filter(Reader::is_current) {
             Some(reader) => reader,
-            None => self.core.reader_when_open(self.id).await?,
+            None => self.core.routing.reader_when_open(self.id).await?,
         };
         let chunk = reader.read_isolated(read, isolation).await?;
         self.reader = Some(reader);

@@ -86,7 +86,10 @@ impl Operator {
         if bounds.start >= end {
             return Some(end);
         }
-        let found = self.core().leader_offset_at(id, TimestampMs(time_ms));
+        let found = self
+            .core()
+            .routing
+            .leader_offset_at(id, TimestampMs(time_ms));
         bounds.place(Origin::Offset(Box::pin(found).await?.0), end)
     }
 
@@ -100,7 +103,10 @@ impl Operator {
         if bounds.start >= bounds.stable {
             return Some(bounds.stable);
         }
-        let found = self.core().leader_arrived_since(id, TimestampMs(time_ms));
+        let found = self
+            .core()
+            .routing
+            .leader_arrived_since(id, TimestampMs(time_ms));
         bounds.place(Origin::Offset(found.await?.0), bounds.stable)
     }
 
@@ -108,7 +114,7 @@ impl Operator {
         let core = self.core();
         let image = self.core().image();
         let bounds = |id| {
-            let led = core.led(id).ok()?;
+            let led = core.partitions.led(id).ok()?;
             let ends = led.ends();
             let record = image.partition(id)?;
             // The log start may lie in a gap before the chain.

@@ -138,7 +138,10 @@ impl Operator {
         self.authorize(caller, operation, Resource::Topic(name))?;
         // This lookup also finds a topic that was just created at another node.
         let topic = TopicRef::Name(name);
-        let found = self.core().topic_to_produce(&topic, PartitionIndex(0));
+        let found = self
+            .core()
+            .partitions
+            .topic_to_produce(&topic, PartitionIndex(0));
         let missing = |_| Error::NotFound(format!("topic '{name}' does not exist"));
         found.await.map_err(missing)
     }

@@ -216,7 +216,7 @@ impl Operator {
     ) -> Result<Vec<(PartitionId, Vec<Batch>)>, Error> {
         let core = self.core();
         let ids = partitions_of(topic, request.partition)?;
-        let config = core.topic_config(topic);
+        let config = core.partitions.topic_config(topic);
         let count = i32::try_from(ids.len()).unwrap_or(i32::MAX);
         let any = partition_for_key(&core.env.random_u64().to_le_bytes(), count);
 
@@ -240,7 +240,10 @@ impl Operator {
         for (id, records) in records {
             let batches = batches(records, bytes_max, TimestampMs(core.env.wall_ms()))?;
             for batch in &batches {
-                let checked = core.checked_batch(batch.bytes.clone(), &config).await;
+                let checked = core
+                    .produce_path
+                    .checked_batch(batch.bytes.clone(), &config)
+                    .await;
                 checked.map_err(|error| Error::Invalid(text_of(&error)))?;
             }
             plan.push((id, batches));
@@ -269,7 +272,7 @@ impl Operator {
 
     async fn append(&self, id: PartitionId, batch: &Bytes) -> Result<Offset, Error> {
         let core = self.core();
-        let name = core.partition_name(id);
+        let name = core.node.partition_name(id);
         let retry_until = core.env.now() + RETRY_WAIT;
         loop {
             let image = core.image();
@@ -312,7 +315,10 @@ impl Operator {
             .topic(op::Write, TopicRef::Id(id.topic))
             .map_err(|code| Error::Denied(code.text().to_owned()))?;
 
-        let enqueued = self.core().produce(None, topic, id.index, batch, Acks::All);
+        let enqueued = self
+            .core()
+            .produce_path
+            .produce(None, topic, id.index, batch, Acks::All);
         let ticket = match enqueued.await {
             Ok(ticket) => ticket,
             Err(error) if error.code.is_retriable() => {

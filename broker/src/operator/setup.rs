@@ -270,7 +270,7 @@ impl Operator {
         };
 
         let has_won = |created: &Topic| created.origin == origin;
-        if !has_won(&*self.core().ensure_topic(new).await?) {
+        if !has_won(&*self.core().topic_admin.ensure_topic(new).await?) {
             let text = format!("a client has just created the topic '{}'", topic.name);
             return Err(Error::Conflict(text));
         }
@@ -295,7 +295,7 @@ impl Operator {
     /// confirm, or [`Error::Conflict`] if other nodes may be too old to be asked.
     pub async fn sync_nodes(&self, caller: &Caller) -> Result<(), Error> {
         self.check_super_user(caller)?;
-        let image = self.core().newest_image().await?;
+        let image = self.core().cluster_admin.newest_image().await?;
         let live = image
             .brokers
             .values()
@@ -318,7 +318,7 @@ impl Operator {
 
     /// Puts all committed changes of the metadata and of users into force on this node.
     pub(super) async fn catch_up(&self) -> Result<(), TopicError> {
-        self.core().newest_image().await?;
+        self.core().cluster_admin.newest_image().await?;
         if let Some(security) = self.0.broker.security() {
             security.users().refresh().await?;
             security.authorizer().refresh();

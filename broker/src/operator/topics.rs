@@ -260,7 +260,7 @@ impl Operator {
                 .rights(caller)
                 .configs(op::DescribeConfigs, &resource)
                 .map_err(TopicError::from)?;
-            let mut entries = self.core().describe_configs(permit, None)?;
+            let mut entries = self.core().config_admin.describe_configs(permit, None)?;
             entries.sort_unstable_by(|one, other| one.name.cmp(&other.name));
             count_choices_as_own(&mut entries, topic);
             configs = Some(entries.into_iter().map(config).collect());

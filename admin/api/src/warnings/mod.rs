@@ -114,7 +114,10 @@ fn of_star(name: &str) -> Option<String> {
 
 async fn of_drain(call: &Call, drain: &Drain) -> Result<Option<String>, Rejection> {
     let core = call.admin().node()?.core.clone();
-    let status = core.drain_status(BrokerId(drain.node)).await?;
+    let status = core
+        .cluster_admin
+        .drain_status(BrokerId(drain.node))
+        .await?;
     if drain.cancel || status.under_replicated == 0 {
         return Ok(None);
     }

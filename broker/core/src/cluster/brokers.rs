@@ -107,12 +107,12 @@ pub(crate) fn is_reachable(image: &Image, broker: BrokerId) -> bool {
 impl LocalNode {
     /// Returns a broker's endpoint for `listener`. Returns `None` for a gateway, or if the broker
     /// has no such listener.
-    pub(crate) fn endpoint(&self, listener: &str, id: BrokerId) -> Option<BrokerEndpoint> {
+    pub fn endpoint(&self, listener: &str, id: BrokerId) -> Option<BrokerEndpoint> {
         endpoint_of(&self.image(), listener, id)
     }
 
     /// Returns the gateways that clients of `listener` may be sent to, ordered by id.
-    pub(crate) fn live_gateways(&self, listener: &str) -> Vec<BrokerEndpoint> {
+    pub fn live_gateways(&self, listener: &str) -> Vec<BrokerEndpoint> {
         let image = self.image();
         let live = image.live_gateways();
         live.filter_map(|gateway| advertised(gateway, listener))
@@ -120,7 +120,7 @@ impl LocalNode {
     }
 
     /// Describes the cluster for the clients of `listener`.
-    pub(crate) fn cluster(&self, listener: &str) -> ClusterInfo {
+    pub fn cluster(&self, listener: &str) -> ClusterInfo {
         let image = self.image();
         let brokers: Vec<BrokerEndpoint> = image
             .brokers
@@ -141,11 +141,7 @@ impl LocalNode {
     }
 
     /// Returns a partition's leader and leader epoch, or `None` if there is no such partition.
-    pub(crate) fn leader_hint(
-        &self,
-        topic: &TopicRef<'_>,
-        index: PartitionIndex,
-    ) -> Option<LeaderHint> {
+    pub fn leader_hint(&self, topic: &TopicRef<'_>, index: PartitionIndex) -> Option<LeaderHint> {
         let image = self.image();
         let topic = topic.resolve(&image).ok()?;
         let record = image.partition(PartitionId {

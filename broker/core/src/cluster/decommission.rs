@@ -111,7 +111,7 @@ impl ClusterAdmin {
     /// # Errors
     /// BROKER_ID_NOT_REGISTERED for an unknown broker, INVALID_REQUEST while the broker is alive,
     /// and a retriable code if the outcome is unknown.
-    pub(crate) async fn unregister(
+    pub async fn unregister(
         &self,
         _: Permit<op::Alter, Cluster>,
         id: BrokerId,
@@ -148,19 +148,19 @@ impl ClusterAdmin {
     }
 
     /// Whether an operator has started a drain of this node.
-    pub(crate) fn is_decommissioning(&self) -> bool {
+    pub fn is_decommissioning(&self) -> bool {
         let image = self.node.image();
         let me = image.brokers.get(&self.node.node_id());
         me.is_some_and(|me| me.decommissioning)
     }
 
     /// Records how many MQTT clients this node has, for the progress of a drain.
-    pub(crate) fn set_mqtt_clients(&self, count: u64) {
+    pub fn set_mqtt_clients(&self, count: u64) {
         self.mqtt_clients.store(count, Ordering::Relaxed);
     }
 
     /// Waits until an operator has removed this node. The caller must then stop the node.
-    pub(crate) async fn removed(&self) {
+    pub async fn removed(&self) {
         self.node
             .metadata
             .removed(&self.node.env, self.node.node_id())
@@ -172,7 +172,7 @@ impl ClusterAdmin {
     /// # Errors
     /// Fails if the broker cannot be drained. The error's message tells the operator how to
     /// proceed.
-    pub(crate) fn set_draining(
+    pub fn set_draining(
         &self,
         broker: BrokerId,
         on: bool,
@@ -199,10 +199,7 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// Fails if `node` is not a registered broker or controller.
-    pub(crate) fn drain_status(
-        &self,
-        node: BrokerId,
-    ) -> BoxFuture<'_, Result<DrainStatus, TopicError>> {
+    pub fn drain_status(&self, node: BrokerId) -> BoxFuture<'_, Result<DrainStatus, TopicError>> {
         Box::pin(async move {
             let image = self.node.image();
             let found = find(&image, node)?;
@@ -255,10 +252,7 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// Fails if the node cannot be removed. The error's message tells the operator how to proceed.
-    pub(crate) fn check_removal(
-        &self,
-        node: BrokerId,
-    ) -> BoxFuture<'_, Result<Member, TopicError>> {
+    pub fn check_removal(&self, node: BrokerId) -> BoxFuture<'_, Result<Member, TopicError>> {
         Box::pin(async move {
             self.node.metadata.barrier().await?;
             let image = self.node.image();
@@ -275,7 +269,7 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// Fails if the node cannot be removed. The error's message tells the operator how to proceed.
-    pub(crate) fn remove_node(
+    pub fn remove_node(
         &self,
         node: BrokerId,
         force: bool,
@@ -317,7 +311,7 @@ impl ClusterAdmin {
 
     /// Returns the address that MQTT clients of `listener` should connect to instead of this node.
     /// Unless an address is configured, `turn` selects one of the other available brokers.
-    pub(crate) fn server_reference(&self, listener: &str, turn: u64) -> Option<String> {
+    pub fn server_reference(&self, listener: &str, turn: u64) -> Option<String> {
         if let Some(configured) = &self.node.config.mqtt.server_reference {
             return Some(configured.clone());
         }

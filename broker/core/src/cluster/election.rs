@@ -203,7 +203,7 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// NOT_CONTROLLER if the metadata has no leader.
-    pub(crate) async fn newest_image(&self) -> Result<Arc<Image>, TopicError> {
+    pub async fn newest_image(&self) -> Result<Arc<Image>, TopicError> {
         self.node.metadata.barrier().await?;
         Ok(self.node.image())
     }
@@ -213,7 +213,7 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// INVALID_REQUEST while the cluster has nodes of the first release.
-    pub(crate) async fn elect_leaders(
+    pub async fn elect_leaders(
         &self,
         election: Election,
         partitions: &[PartitionId],

@@ -22,7 +22,7 @@ pub struct LogDir {
 
 impl ClusterAdmin {
     /// Describes the data directory (`DescribeLogDirs`).
-    pub(crate) async fn log_dir(&self) -> LogDir {
+    pub async fn log_dir(&self) -> LogDir {
         let fs = self.node.env.fs.clone();
         let dir = self.node.config.data_dir.clone();
         let path = std::path::absolute(&dir).unwrap_or_else(|_| dir.clone());

@@ -17,7 +17,7 @@ use mainstem_metadata::{FeatureLevel, Image};
 use crate::{ErrorCode, TopicError, node::LocalNode};
 
 /// Carries out an operator's requests about brokers, leaders and replicas.
-pub(crate) struct ClusterAdmin {
+pub struct ClusterAdmin {
     node: Arc<LocalNode>,
     /// The number of this node's MQTT connections, as the listeners last counted them.
     mqtt_clients: AtomicU64,

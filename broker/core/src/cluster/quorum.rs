@@ -85,7 +85,7 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// NOT_LEADER_OR_FOLLOWER if no leader answers; INVALID_REQUEST from a follower during an upgrade.
-    pub(crate) fn quorum(&self) -> BoxFuture<'_, Result<Quorum, TopicError>> {
+    pub fn quorum(&self) -> BoxFuture<'_, Result<Quorum, TopicError>> {
         Box::pin(async move {
             let ask = async {
                 loop {

@@ -110,7 +110,7 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// Fails if the metadata is unavailable, or if the cluster has nodes of the first release.
-    pub(crate) fn reassign(
+    pub fn reassign(
         &self,
         targets: Vec<(PartitionId, Option<Vec<BrokerId>>)>,
     ) -> BoxFuture<'_, Result<Vec<Result<(), TopicError>>, TopicError>> {

@@ -75,7 +75,9 @@ impl InternalTopic {
             }
 
             // After a suspend, a node seems to be in contact although its image is old.
-            if core.may_be_fenced() || (last.is_absent(now) && !core.has_current_metadata().await) {
+            if core.replication.may_be_fenced()
+                || (last.is_absent(now) && !Box::pin(core.node.has_current_metadata()).await)
+            {
                 continue;
             }
             let image = core.image();

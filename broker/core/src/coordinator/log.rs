@@ -132,7 +132,7 @@ impl StateLog for InternalTopic {
     }
 
     fn led_changes(&self) -> watch::Receiver<u64> {
-        self.core.led_changes()
+        self.core.partitions.led_changes()
     }
 
     fn coordinator(&self, index: PartitionIndex) -> Option<BrokerId> {
@@ -185,7 +185,7 @@ impl StateLog for InternalTopic {
     ) -> BoxFuture<'_, Result<Enqueued, ErrorCode>> {
         Box::pin(async move {
             let id = self.partition_id(index);
-            let (in_sync, needed) = self.core.in_sync(id);
+            let (in_sync, needed) = self.core.partitions.in_sync(id);
             if in_sync < needed {
                 return Err(ErrorCode::NotEnoughReplicas);
             }
@@ -202,7 +202,7 @@ impl StateLog for InternalTopic {
                 Batch::Marker(marker) => marker.append(self.core.env.wall_ms()),
             };
 
-            let partition = self.core.writable_partition(id)?;
+            let partition = self.core.partitions.writable_partition(id)?;
             let ticket = partition
                 .append(append)
                 .await
@@ -210,7 +210,7 @@ impl StateLog for InternalTopic {
 
             // A single replica has no timeout, because a slow disk finishes eventually. Other
             // replicas may be gone permanently.
-            let limit = (self.core.replica_count(id) > 1).then_some(STORE_LIMIT);
+            let limit = (self.core.partitions.replica_count(id) > 1).then_some(STORE_LIMIT);
             let env = self.core.env.clone();
             let done: Enqueued = Box::pin(async move {
                 let appended = match limit {

@@ -135,7 +135,7 @@ impl InternalTopic {
                 .iter()
                 .all(|segment| segment.replicas == [self.core.node_id()])
         });
-        let is_decided = matches!(self.core.led(id), Ok(_) | Err(NotLed::Failed(_)));
+        let is_decided = matches!(self.core.partitions.led(id), Ok(_) | Err(NotLed::Failed(_)));
         is_whole && is_decided && self.is_only_here(index)
     }
 
@@ -184,7 +184,7 @@ impl InternalTopic {
         let Err(error) = replayed.await else {
             return Ok(());
         };
-        if self.core.leads(partition.id()) && !error.is_transient() {
+        if self.core.partitions.leads(partition.id()) && !error.is_transient() {
             self.core
                 .partitions
                 .mark_failed(partition.id(), error.to_string());
@@ -309,7 +309,7 @@ impl InternalTopic {
         let position = Arc::new(AtomicI64::new(from.0));
         let following = self.core.stop.child_token();
         let _ends_watch = following.clone().drop_guard();
-        if self.core.access().is_some() {
+        if self.core.routing.access().is_some() {
             let topic = self.clone();
             let position = position.clone();
             self.core.spawn("absence watch", async move {
@@ -333,7 +333,11 @@ impl InternalTopic {
         reached: &(dyn Fn(Offset) + Sync),
     ) {
         while !self.core.stop.is_cancelled() {
-            if let Ok(reader) = self.core.reader_when_open(self.partition_id(index)).await
+            if let Ok(reader) = self
+                .core
+                .routing
+                .reader_when_open(self.partition_id(index))
+                .await
                 && let Err(error) = self
                     .follow_by(&reader, index, &mut from, each, reached)
                     .await
@@ -363,14 +367,19 @@ impl InternalTopic {
     ) -> Result<Option<Offset>, BrokerError> {
         let id = self.partition_id(index);
         let failed = |code| self.broken(index, &code);
-        let ends = self.core.leader_ends(id).await.map_err(failed)?;
+        let ends = self.core.routing.leader_ends(id).await.map_err(failed)?;
         let from = from.max(ends.log_start);
         let end = ends.committed_end;
         if from >= end {
             return Ok(None);
         }
 
-        let reader = self.core.reader_when_open(id).await.map_err(failed)?;
+        let reader = self
+            .core
+            .routing
+            .reader_when_open(id)
+            .await
+            .map_err(failed)?;
         let notify = Arc::new(Notify::new());
         let _subscription = reader.subscribe(&notify);
         while reader.ends().committed_end < end {

@@ -94,7 +94,11 @@ impl InternalTopic {
         name: &'static str,
         partitions: i32,
     ) -> BoxFuture<'a, Result<Arc<Topic>, TopicError>> {
-        Box::pin(async move { core.ensure_topic(new_topic(name, partitions, &[])).await })
+        Box::pin(async move {
+            core.topic_admin
+                .ensure_topic(new_topic(name, partitions, &[]))
+                .await
+        })
     }
 
     /// Returns the internal topic `name`, or `None` if there is no such topic.
@@ -156,7 +160,7 @@ impl InternalTopic {
     }
 
     pub(super) fn partition(&self, index: PartitionIndex) -> Result<Partition, ErrorCode> {
-        self.core.partition(self.partition_id(index))
+        self.core.partitions.partition(self.partition_id(index))
     }
 
     /// The partitions that this node leads, with their leader epochs.
@@ -179,7 +183,10 @@ impl InternalTopic {
         index: PartitionIndex,
         records: Vec<KeyValue>,
     ) -> Result<AppendTicket, ErrorCode> {
-        let partition = self.core.writable_partition(self.partition_id(index))?;
+        let partition = self
+            .core
+            .partitions
+            .writable_partition(self.partition_id(index))?;
         let append = self.append_of(&records, Ack::Durable);
         partition
             .append(append)
@@ -244,7 +251,7 @@ fn new_topic(name: &str, partitions: i32, own: &[(&str, &str)]) -> NewTopic {
 async fn ensure(core: &Arc<Core>, new: impl Fn() -> NewTopic) -> Result<Arc<Topic>, TopicError> {
     let began = core.env.now();
     let name = new().name;
-    if core.is_gateway() {
+    if core.node.is_gateway() {
         return Ok(wait_for(core, &name).await);
     }
 
@@ -263,7 +270,7 @@ async fn ensure(core: &Arc<Core>, new: impl Fn() -> NewTopic) -> Result<Arc<Topi
         let is_complete = live_brokers(&image).count() >= expected;
 
         if is_there || is_complete || waited >= BROKERS_WAIT {
-            match core.ensure_topic(new()).await {
+            match core.topic_admin.ensure_topic(new()).await {
                 Err(error) if error.code == ErrorCode::NotController && waited < METADATA_WAIT => {
                     tracing::info!(
                         topic = %name,

@@ -3,7 +3,6 @@
 //!
 //! This module knows no protocol, group or session.
 
-mod delegates;
 mod error;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -20,8 +19,9 @@ use std::{
 use mainstem_config::Config;
 use mainstem_env::{BoxFuture, Env};
 use mainstem_log::{Log, LogEvent};
-use mainstem_metadata::{Endpoint, Metadata};
+use mainstem_metadata::{Endpoint, Image, Metadata, MetadataError};
 use mainstem_peers::Peers;
+use mainstem_record::{BrokerId, Member, TopicId};
 use mainstem_replication::{Replication, ReplicationDeps};
 use mainstem_tier::Store;
 use tokio::sync::{Mutex, mpsc};
@@ -30,6 +30,7 @@ use uuid::Uuid;
 
 pub use self::error::{BrokerError, SecurityError};
 use crate::{
+    Caller,
     cluster::{ClusterAdmin, unverified},
     gateway::Gateway,
     node::LocalNode,
@@ -37,9 +38,9 @@ use crate::{
         Partitions, fetch::FetchPath, late_reads::LateReads, maintenance::Maintenance,
         policies::TopicConfigs, produce::ProducePath,
     },
-    rights::Authorization,
+    rights::{Authorization, Rights},
     routing::Routing,
-    schemas::SchemaCache,
+    schemas::{CompiledSchema, SchemaCache},
     tier::{Tier, Tiering},
     topics::{TopicAdmin, configs::ConfigAdmin},
 };
@@ -84,11 +85,11 @@ pub struct BrokerDeps {
     pub tier_store: Option<Arc<dyn Store>>,
 }
 
-/// The services and parts that every node has. The state is in the parts, and most methods
-/// delegate to one part.
+/// The services and parts that every node has. The state is in the parts, and a caller names the
+/// part that it needs, as in `core.routing.reader(id)`. Only the calls that nearly every module
+/// makes, such as [`Core::image`], have a shorthand here.
 ///
-/// The fields, and the methods with types that `mainstem_broker` does not export, are for the
-/// broker's own crates. These items check no rights, and may change in any release.
+/// The parts are for the broker's own crates. A method that takes no permit checks no rights.
 pub struct Core {
     /// Files, network, time, randomness and tasks.
     pub env: Env,
@@ -108,19 +109,19 @@ pub struct Core {
     /// The partitions that this node leads and holds.
     pub replication: Replication,
     /// The base of the parts, which holds clones of the public handles above.
-    pub(crate) node: Arc<LocalNode>,
-    pub(crate) authorization: Authorization,
-    pub(crate) partitions: Arc<Partitions>,
-    cluster_admin: Arc<ClusterAdmin>,
-    config_admin: Arc<ConfigAdmin>,
+    pub node: Arc<LocalNode>,
+    pub authorization: Authorization,
+    pub partitions: Arc<Partitions>,
+    pub cluster_admin: Arc<ClusterAdmin>,
+    pub config_admin: Arc<ConfigAdmin>,
     pub topic_admin: Arc<TopicAdmin>,
-    pub(crate) tiering: Arc<Tiering>,
-    pub(crate) maintenance: Arc<Maintenance>,
-    pub(crate) routing: Arc<Routing>,
-    pub(crate) gateway: Arc<Gateway>,
+    pub tiering: Arc<Tiering>,
+    pub maintenance: Arc<Maintenance>,
+    pub routing: Arc<Routing>,
+    pub gateway: Arc<Gateway>,
     schemas: Arc<SchemaCache>,
-    produce_path: Arc<ProducePath>,
-    fetch_path: Arc<FetchPath>,
+    pub produce_path: Arc<ProducePath>,
+    pub fetch_path: Arc<FetchPath>,
     /// Cancelled when the state that this node keeps of an internal topic may be outdated for good.
     pub(crate) outdated: CancellationToken,
     /// Whether the stored users are still being loaded.
@@ -264,6 +265,49 @@ impl Core {
         })
     }
 
+    /// Returns the current metadata image.
+    #[inline]
+    pub fn image(&self) -> Arc<Image> {
+        self.node.image()
+    }
+
+    /// This node's id.
+    pub fn node_id(&self) -> BrokerId {
+        self.node.node_id()
+    }
+
+    /// This broker's id and incarnation.
+    pub fn me(&self) -> Member {
+        self.node.me()
+    }
+
+    /// Spawns a task that [`Core::close`] waits for.
+    pub fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
+        self.node.spawn(name, future)
+    }
+
+    /// Returns the rights of `caller`.
+    #[inline]
+    pub fn rights<'a>(&'a self, caller: &'a Caller) -> Rights<'a> {
+        self.authorization.rights(caller)
+    }
+
+    /// Returns the schema of a topic, if it has one.
+    pub fn compiled_schema(&self, topic: TopicId) -> Option<Arc<CompiledSchema>> {
+        self.schemas.get(&self.image(), topic)
+    }
+
+    /// Waits until the cluster has expelled this process. See `Metadata::expelled`.
+    pub async fn expelled(&self) -> MetadataError {
+        self.metadata.expelled(self.replication.me()).await
+    }
+
+    /// Waits until this node must restart, because it may have missed deletions of users, sessions
+    /// or retained messages during a long absence.
+    pub async fn outdated(&self) {
+        self.outdated.cancelled().await
+    }
+
     /// Performs the first step of a stop, while clients are still served. A broker hands partitions
     /// over to other brokers, and a gateway stops being advertised. Only the first call has an
     /// effect.
@@ -336,7 +380,7 @@ impl Core {
         }
         all.splice(..0, self.env.clock.fault());
         all.splice(..0, unverified::describe_wait(&image));
-        if self.has_lost_controller() {
+        if self.replication.has_lost_controller() {
             let text = "metadata: no leader; fail-overs and metadata changes have stopped";
             all.insert(0, text.to_owned());
         }
@@ -354,7 +398,7 @@ impl Core {
     /// that started the log and the metadata closes both afterwards.
     pub async fn close(&self) {
         self.stop.cancel();
-        if let Some(tier) = self.tier() {
+        if let Some(tier) = self.tiering.tier() {
             tier.close();
         }
         self.tasks.close();

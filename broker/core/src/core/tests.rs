@@ -36,7 +36,10 @@ async fn two_rolls_of_one_segment_at_a_time_leave_one_seal() {
     for offset in 0..200 {
         assert_eq!(put(&partition).await, Offset(offset));
         let segment = active(&core, id);
-        let (this, that) = (core.roll(id, segment), core.roll(id, segment));
+        let (this, that) = (
+            core.partitions.roll(id, segment),
+            core.partitions.roll(id, segment),
+        );
         assert_eq!(tokio::join!(this, that), (Ok(()), Ok(())));
         assert_eq!(core.failed_count(), 0);
         assert_same_chain(&core, id, &partition);
@@ -108,8 +111,11 @@ async fn topics_of_callers_that_went_away_are_opened_and_removed() {
     }
     let limit = Duration::from_secs(10);
     core.replication.settled(&[id, other], limit).await;
-    assert!(core.partition(id).is_err());
-    assert_eq!(put(&core.partition(other).expect("open")).await, Offset(0));
+    assert!(core.partitions.partition(id).is_err());
+    assert_eq!(
+        put(&core.partitions.partition(other).expect("open")).await,
+        Offset(0)
+    );
     drop(partition);
 }
 
@@ -124,6 +130,6 @@ async fn config_of_an_older_image_does_not_stay() {
         delete: Vec::new(),
     };
     core.metadata.propose(command).await.expect("applied");
-    core.topic_config(&older);
-    assert_eq!(core.topic_config(&topic(&core)).retention_ms, 77);
+    core.partitions.topic_config(&older);
+    assert_eq!(core.partitions.topic_config(&topic(&core)).retention_ms, 77);
 }

@@ -72,7 +72,7 @@ impl GatewayFence {
         (origin, caller): (&Origin, &Caller),
         (topic, index): (&TopicRef<'_>, PartitionIndex),
     ) -> Result<Option<Admitted>, ProduceError> {
-        let Some(placement) = core.placement(topic, index) else {
+        let Some(placement) = core.gateway.placement(topic, index) else {
             return Ok(None);
         };
 
@@ -86,7 +86,7 @@ impl GatewayFence {
 
         let mut verdict = self.try_admit(core, origin, batch, false);
         // The client may know of a new gateway before this broker does.
-        if verdict.is_none() && Box::pin(core.newest_image()).await.is_ok() {
+        if verdict.is_none() && Box::pin(core.cluster_admin.newest_image()).await.is_ok() {
             verdict = self.try_admit(core, origin, batch, true);
         }
 

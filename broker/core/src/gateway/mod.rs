@@ -12,7 +12,7 @@ use crate::{node::LocalNode, partition::Partitions, routing::Routing};
 
 /// Places partitions on gateways, follows partitions for a gateway's consumers, and accepts the
 /// tunnels of gateways at a broker.
-pub(crate) struct Gateway {
+pub struct Gateway {
     pub(crate) node: Arc<LocalNode>,
     pub(crate) partitions: Arc<Partitions>,
     pub(crate) routing: Arc<Routing>,

@@ -66,7 +66,7 @@ impl GatewayView {
 
 impl Gateway {
     /// Returns the view for clients of `listener`, or `None` if this node is not a gateway.
-    pub(crate) fn gateway_view(&self, listener: &str) -> Option<GatewayView> {
+    pub fn gateway_view(&self, listener: &str) -> Option<GatewayView> {
         if !self.node.is_gateway() {
             return None;
         }
@@ -107,11 +107,7 @@ impl Gateway {
     }
 
     /// Returns a partition's id and leader, or `None` if the image has no such partition.
-    pub(crate) fn placement(
-        &self,
-        topic: &TopicRef<'_>,
-        index: PartitionIndex,
-    ) -> Option<Placement> {
+    pub fn placement(&self, topic: &TopicRef<'_>, index: PartitionIndex) -> Option<Placement> {
         let image = self.node.image();
         let topic = topic.resolve(&image).ok()?.id;
         let partition = PartitionId { topic, index };
@@ -120,7 +116,7 @@ impl Gateway {
     }
 
     /// Like [`Self::placement`], but looks up an unknown partition in the newest metadata.
-    pub(crate) async fn placement_to_produce(
+    pub async fn placement_to_produce(
         &self,
         topic: &TopicRef<'_>,
         index: PartitionIndex,
@@ -130,7 +126,7 @@ impl Gateway {
     }
 
     /// The brokers that may coordinate groups and transactions.
-    pub(crate) fn unfenced_brokers(&self) -> Vec<BrokerId> {
+    pub fn unfenced_brokers(&self) -> Vec<BrokerId> {
         let image = self.node.image();
         let unfenced = data_brokers(&image).filter(|broker| !broker.fenced);
         unfenced.map(|broker| broker.id).collect()

@@ -33,7 +33,7 @@ pub(crate) struct PartitionWaiters(DashMap<PartitionId, watch::Sender<()>>);
 impl Partitions {
     /// Creates a change feed for a task that runs as long as the node does. The first wait reports
     /// all partitions as changed.
-    pub(crate) fn partition_changes(&self) -> PartitionChanges {
+    pub fn partition_changes(&self) -> PartitionChanges {
         let mut versions = self.node.metadata.changes();
         versions.mark_changed();
         PartitionChanges {

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Serves the fetches and offset requests of Kafka clients, at a leader, a follower or a gateway.
-pub(crate) struct FetchPath {
+pub struct FetchPath {
     pub(crate) node: Arc<LocalNode>,
     pub(crate) partitions: Arc<Partitions>,
     pub(crate) tiering: Arc<Tiering>,
@@ -161,7 +161,7 @@ impl FetchPath {
 
     /// Returns a partition for reading. A broker must lead the partition, and a gateway reads
     /// through the partition's tail.
-    pub(crate) fn fetch_partition(
+    pub fn fetch_partition(
         self: &Arc<Self>,
         topic: Permit<op::Read, TopicRef<'_>>,
         index: PartitionIndex,
@@ -187,7 +187,7 @@ impl FetchPath {
 
     /// Returns this node's replica of a followed partition, if a consumer in `rack` may read the
     /// replica from the offset `from`.
-    pub(crate) fn fetch_follower(
+    pub fn fetch_follower(
         self: &Arc<Self>,
         topic: &TopicRef<'_>,
         index: PartitionIndex,

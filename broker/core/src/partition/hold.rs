@@ -81,6 +81,16 @@ impl ReaderHold {
 // === impl Partitions ===
 
 impl Partitions {
+    /// Makes retention, compaction, the disk share and DeleteRecords wait for `reader`.
+    pub fn hold_deletion_for(&self, reader: Weak<dyn LocalReader>) {
+        self.deletion_hold.serve(reader);
+    }
+
+    /// Names the records that stay even if a full disk overrides [`Self::hold_deletion_for`].
+    pub fn hold_deletion_on_full_disk_for(&self, reader: Weak<dyn LocalReader>) {
+        self.full_disk_hold.serve(reader);
+    }
+
     /// Waits briefly until the records below `end` may be deleted, and returns whether they may.
     /// The reader needs room to make progress, so while a disk is full it keeps only the records
     /// that an acknowledgement depends on.

@@ -77,12 +77,12 @@ pub(crate) fn check_epoch(
 
 impl Partitions {
     /// Returns a partition that this node leads and has open.
-    pub(crate) fn led(&self, id: PartitionId) -> Result<Partition, NotLed> {
+    pub fn led(&self, id: PartitionId) -> Result<Partition, NotLed> {
         self.node.replication.led(id)
     }
 
     /// Whether this node leads the partition, according to the newest image.
-    pub(crate) fn leads(&self, id: PartitionId) -> bool {
+    pub fn leads(&self, id: PartitionId) -> bool {
         self.led(id).is_ok()
     }
 
@@ -93,7 +93,7 @@ impl Partitions {
 
     /// Like [`Self::led`], but fails with the error code for a client. A failed partition may still
     /// be returned for reading.
-    pub(crate) fn partition(&self, id: PartitionId) -> Result<Partition, ErrorCode> {
+    pub fn partition(&self, id: PartitionId) -> Result<Partition, ErrorCode> {
         let led = self.led(id).or_else(|why| match why {
             NotLed::Failed(_) => self.readable_after_failure(id).ok_or(why),
             why => Err(why),
@@ -116,7 +116,7 @@ impl Partitions {
     }
 
     /// Like [`Self::partition`], but rejects a failed partition, on which appends would wait.
-    pub(crate) fn writable_partition(&self, id: PartitionId) -> Result<Partition, ErrorCode> {
+    pub fn writable_partition(&self, id: PartitionId) -> Result<Partition, ErrorCode> {
         if self.is_broken(id) {
             return Err(ErrorCode::KafkaStorageError);
         }
@@ -126,7 +126,7 @@ impl Partitions {
     /// Looks up the topic of a produce request. An unknown partition is looked up again in the
     /// newest metadata, because a client may learn of a new partition before the leader does. If
     /// the first batch were rejected, a later batch could overtake the first.
-    pub(crate) async fn topic_to_produce(
+    pub async fn topic_to_produce(
         &self,
         topic: &TopicRef<'_>,
         index: PartitionIndex,
@@ -163,7 +163,7 @@ impl Partitions {
 
     /// Returns the partitions that this node leads, ordered by id. The leader makes all decisions
     /// about a partition's segments.
-    pub(crate) fn led_partitions(&self) -> Vec<Partition> {
+    pub fn led_partitions(&self) -> Vec<Partition> {
         self.led_partitions_of(|_| true)
     }
 
@@ -194,7 +194,7 @@ impl Partitions {
 
     /// Returns the number of the partition's in-sync replicas, and the number that the high
     /// watermark needs.
-    pub(crate) fn in_sync(&self, id: PartitionId) -> (usize, usize) {
+    pub fn in_sync(&self, id: PartitionId) -> (usize, usize) {
         let image = self.node.image();
         let open = image.partition(id).and_then(|record| record.active());
         open.map_or((0, 1), |open| {
@@ -206,7 +206,7 @@ impl Partitions {
     }
 
     /// Returns the number of replicas of a partition's open segment.
-    pub(crate) fn replica_count(&self, id: PartitionId) -> usize {
+    pub fn replica_count(&self, id: PartitionId) -> usize {
         let image = self.node.image();
         let record = image.partition(id);
         let open = record.and_then(|record: &Arc<PartitionRecord>| record.active());
@@ -214,7 +214,7 @@ impl Partitions {
     }
 
     /// Returns a channel that changes whenever this node gains or loses a leadership.
-    pub(crate) fn led_changes(&self) -> watch::Receiver<u64> {
+    pub fn led_changes(&self) -> watch::Receiver<u64> {
         self.node.replication.changes()
     }
 

@@ -32,7 +32,7 @@ use self::{hold::ReaderHold, policies::TopicConfigs, sizes::SizeCache};
 use crate::{ErrorCode, node::LocalNode};
 
 /// The partitions that this node leads and holds, their failures, and the configs of their topics.
-pub(crate) struct Partitions {
+pub struct Partitions {
     pub(crate) node: Arc<LocalNode>,
     /// The partitions of internal topics that could not be replayed, with the reason.
     failed: DashMap<PartitionId, String, FxBuildHasher>,
@@ -60,12 +60,12 @@ impl Partitions {
 
     /// Returns a topic's enforced configs: the topic's overrides applied to the broker's defaults.
     #[inline]
-    pub(crate) fn topic_config(&self, topic: &Topic) -> Arc<TopicConfig> {
+    pub fn topic_config(&self, topic: &Topic) -> Arc<TopicConfig> {
         self.topic_configs.of(topic)
     }
 
     /// Returns the configs that DescribeConfigs reports for a topic with these overrides.
-    pub(crate) fn resolve_topic_config(
+    pub fn resolve_topic_config(
         &self,
         overrides: &BTreeMap<String, String>,
         is_internal: bool,
@@ -86,7 +86,7 @@ impl Partitions {
 
     /// Seals the active segment of a partition and opens the next one. Does nothing if `segment` is
     /// no longer the active one.
-    pub(crate) async fn roll(&self, id: PartitionId, segment: SegmentId) -> Result<(), ErrorCode> {
+    pub async fn roll(&self, id: PartitionId, segment: SegmentId) -> Result<(), ErrorCode> {
         self.node
             .replication
             .roll(id, segment)
@@ -107,7 +107,7 @@ impl Partitions {
     }
 
     /// Whether `id` is a partition of an internal topic that could not be replayed.
-    pub(crate) fn is_broken(&self, id: PartitionId) -> bool {
+    pub fn is_broken(&self, id: PartitionId) -> bool {
         self.failed.contains_key(&id)
     }
 

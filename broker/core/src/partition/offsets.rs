@@ -122,7 +122,7 @@ impl FetchPath {
     }
 
     /// Serves `ListOffsets` for one partition.
-    pub(crate) async fn list_offset(
+    pub async fn list_offset(
         &self,
         topic: Permit<op::Describe, TopicRef<'_>>,
         index: PartitionIndex,
@@ -202,7 +202,7 @@ impl FetchPath {
     /// has no such epoch.
     ///
     /// [`PartitionRecord::end_of_epoch`]: mainstem_metadata::PartitionRecord::end_of_epoch
-    pub(crate) fn epoch_end(
+    pub fn epoch_end(
         &self,
         topic: Permit<op::DescribeEpochs, TopicRef<'_>>,
         index: PartitionIndex,
@@ -216,7 +216,7 @@ impl FetchPath {
 
     /// Serves `DeleteRecords`. All records below `before` become invisible to readers at once, and
     /// -1 stands for the high watermark. Returns the new log start offset.
-    pub(crate) async fn delete_records(
+    pub async fn delete_records(
         &self,
         topic: Permit<op::Delete, TopicRef<'_>>,
         index: PartitionIndex,

@@ -17,7 +17,7 @@ const QUESTIONS_IN_FLIGHT_MAX: usize = 64;
 impl FetchPath {
     /// Returns the offsets to report in place of those `commits` that move. See
     /// [`PartitionRecord::shown_commit`](mainstem_metadata::PartitionRecord::shown_commit).
-    pub(crate) async fn moved_commits(
+    pub async fn moved_commits(
         &self,
         mut commits: Vec<(PartitionId, Offset)>,
     ) -> BTreeMap<PartitionId, Offset> {

@@ -42,7 +42,7 @@ struct PartitionSize {
 
 impl Partitions {
     /// Returns the current totals over the open partitions.
-    pub(crate) fn stored_sizes(&self) -> StoredSizes {
+    pub fn stored_sizes(&self) -> StoredSizes {
         let mut cache = self.sizes.lock();
         cache.refresh(&self.node);
         cache.totals()
@@ -127,12 +127,15 @@ mod tests {
     #[tokio::test]
     async fn sizes_follow_changes_and_an_idle_partition_is_not_measured() {
         let (core, id, partition) = start().await;
-        assert_eq!(core.stored_sizes().partitions, 1);
+        assert_eq!(core.partitions.stored_sizes().partitions, 1);
 
         put(&partition).await;
-        core.roll(id, active(&core, id)).await.expect("rolled");
+        core.partitions
+            .roll(id, active(&core, id))
+            .await
+            .expect("rolled");
         put(&partition).await;
-        let sizes = core.stored_sizes();
+        let sizes = core.partitions.stored_sizes();
         let bytes = partition.size_bytes();
         assert_eq!(sizes.bytes_by_topic, [(id.topic, bytes)].into());
         assert_eq!((sizes.segments, sizes.led_records), (2, 2));
@@ -146,6 +149,9 @@ mod tests {
         let delete = Command::DeleteTopic { id: id.topic };
         core.metadata.propose(delete).await.expect("applied");
         core.partitions.settled(&[id]).await;
-        assert_eq!(core.stored_sizes(), super::StoredSizes::default());
+        assert_eq!(
+            core.partitions.stored_sizes(),
+            super::StoredSizes::default()
+        );
     }
 }

@@ -186,6 +186,7 @@ async fn call<R: Responder>(
     }
 
     let access = core
+        .routing
         .access()
         .ok_or_else(|| not_sent("this node has no cluster.listen"))?;
     let peers = access.peers();

@@ -34,7 +34,7 @@ impl Routing {
     /// Returns the offsets that may hold such publishes from `since` on. No such publish lies below
     /// the range. The range is `0..0` unless the leader has evicted sessions. Returns `None` if the
     /// leader cannot answer now. Needs feature level 3.
-    pub(crate) fn evicted_qos2(
+    pub fn evicted_qos2(
         &self,
         id: PartitionId,
         since: TimestampMs,

@@ -48,7 +48,7 @@ use std::{
 };
 
 use dashmap::DashMap;
-use mainstem_env::BoxFuture;
+use mainstem_env::{BoxFuture, Pacer};
 use mainstem_log::{Append, AppendChain, AppendError, AppendTicket, Appended, Partition, Qos2Id};
 use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{CALLS_PER_CONNECTION_MAX, Peers};
@@ -172,7 +172,7 @@ pub enum Leader {
 }
 
 /// Appends to and reads from any partition, whichever node leads or holds the partition.
-pub(crate) struct Routing {
+pub struct Routing {
     pub(crate) node: Arc<LocalNode>,
     partitions: Arc<Partitions>,
     tiering: Arc<Tiering>,
@@ -181,7 +181,7 @@ pub(crate) struct Routing {
     /// Appends the forwarded records. The MQTT engine installs the appender after the start, and
     /// forwarding queues wait until then.
     appender: OnceLock<Weak<dyn Appender>>,
-    pub(crate) rounds: Arc<Rounds>,
+    rounds: Arc<Rounds>,
     /// A counter that increases whenever partitions have been opened.
     opened: watch::Sender<u64>,
 }
@@ -286,7 +286,7 @@ impl Routing {
     /// Returns the access to partitions of other nodes, or `None` in a cluster that accepts no
     /// other nodes.
     #[inline]
-    pub(crate) fn access(&self) -> Option<&Access> {
+    pub fn access(&self) -> Option<&Access> {
         self.access.as_ref()
     }
 
@@ -297,7 +297,7 @@ impl Routing {
     }
 
     /// Returns a channel that changes whenever a partition has become readable.
-    pub(crate) fn opened_partitions(&self) -> watch::Receiver<u64> {
+    pub fn opened_partitions(&self) -> watch::Receiver<u64> {
         self.opened.subscribe()
     }
 
@@ -307,7 +307,7 @@ impl Routing {
     }
 
     /// Returns the current leader of a partition.
-    pub(crate) fn leader(&self, id: PartitionId) -> Leader {
+    pub fn leader(&self, id: PartitionId) -> Leader {
         if self.partitions.is_broken(id) {
             return Leader::Nobody;
         }
@@ -351,10 +351,7 @@ impl Routing {
     /// Like [`Self::writer`], for appends that are retried until stored. If another node may become
     /// the leader, all appends go through the forwarding queue. After a failover, the queue then
     /// sends the appends that only this node had taken to the new leader, before any later append.
-    pub(crate) fn queued_writer(
-        self: &Arc<Self>,
-        id: PartitionId,
-    ) -> Result<PartitionAccess, ErrorCode> {
+    pub fn queued_writer(self: &Arc<Self>, id: PartitionId) -> Result<PartitionAccess, ErrorCode> {
         Ok(match (self.writer(id)?, self.access()) {
             (PartitionAccess::Local(..), Some(access)) if self.node.is_cluster() => {
                 PartitionAccess::Remote(access.forwarder(self, id), None)
@@ -384,7 +381,7 @@ impl Routing {
 
     /// Waits up to `limit` until the appends that this node is forwarding to non-internal topics
     /// are answered. With `only`, waits just for those topics.
-    pub(crate) async fn drain_forwarded(&self, only: Option<&[TopicId]>, limit: Duration) {
+    pub async fn drain_forwarded(&self, only: Option<&[TopicId]>, limit: Duration) {
         let Some(access) = self.access() else { return };
         let image = self.node.image();
         let mut draining = Vec::new();
@@ -401,8 +398,14 @@ impl Routing {
     }
 
     /// Whether every node can decode a forwarded [`Append::Burst`].
-    pub(crate) fn forwards_bursts(&self) -> bool {
+    pub fn forwards_bursts(&self) -> bool {
         self.node.image().feature_level >= FeatureLevel::V2
+    }
+
+    /// Times the forwarding of quiet clients' publishes by the passes of `pacer`. Only the first
+    /// call has an effect.
+    pub fn pace_forwarding(&self, pacer: &Pacer) {
+        self.rounds.follow(pacer);
     }
 }
 

@@ -37,9 +37,9 @@ const TRANSACTIONS_VERSION: u8 = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadRequest {
     Ends(PartitionId),
-    /// The answer's `next` is the result of [`crate::core::Core::leader_offset_at`] for this time.
+    /// The answer's `next` is the result of [`super::Routing::leader_offset_at`] for this time.
     OffsetAt(PartitionId, TimestampMs),
-    /// The answer's `next` is the result of [`crate::core::Core::arrived_since`] for this time.
+    /// The answer's `next` is the result of [`super::Routing::arrived_since`] for this time.
     ArrivedSince(PartitionId, TimestampMs),
     /// This request has a separate answer format: see [`super::open_transactions`].
     OpenTransactions(PartitionId),

@@ -46,7 +46,7 @@ impl Routing {
     /// Returns a reader for a partition of this or another node. A node without a replica starts
     /// following the leader. Until the leader has answered, the call fails with
     /// [`ErrorCode::LeaderNotAvailable`], and [`Self::opened_partitions`] signals when to retry.
-    pub(crate) fn reader(self: &Arc<Self>, id: PartitionId) -> Result<Reader, ErrorCode> {
+    pub fn reader(self: &Arc<Self>, id: PartitionId) -> Result<Reader, ErrorCode> {
         match (self.try_reader(id), self.access()) {
             (Err(ErrorCode::LeaderNotAvailable), Some(access)) => {
                 access.awaited.lock().insert(id.topic);
@@ -94,9 +94,7 @@ impl Routing {
     /// Returns the topics in which [`Self::reader`] has found an unopened partition since the last
     /// call. Only one caller may use this function, and must call again whenever
     /// [`Self::opened_partitions`] changes.
-    pub(crate) fn take_awaited_topics(
-        &self,
-    ) -> std::collections::BTreeSet<mainstem_record::TopicId> {
+    pub fn take_awaited_topics(&self) -> std::collections::BTreeSet<mainstem_record::TopicId> {
         let awaited = self.access().map(|access| &access.awaited);
         awaited
             .map(|topics| std::mem::take(&mut *topics.lock()))
@@ -119,14 +117,14 @@ impl Routing {
 
     /// Asks the leaders for the records that an MQTT filter matches, until a matching call of
     /// [`Self::remove_tail_filter`].
-    pub(crate) fn add_tail_filter(&self, filter: &str) {
+    pub fn add_tail_filter(&self, filter: &str) {
         if let Some(access) = self.access() {
             access.tails.interest.add(filter);
         }
     }
 
     /// Reverts one [`Self::add_tail_filter`].
-    pub(crate) fn remove_tail_filter(&self, filter: &str) {
+    pub fn remove_tail_filter(&self, filter: &str) {
         if let Some(access) = self.access() {
             access.tails.interest.remove(filter);
         }
@@ -134,7 +132,7 @@ impl Routing {
 
     /// Whether no filter of [`Self::add_tail_filter`] matches a record that a partial chunk of the
     /// partition `id` lacks.
-    pub(crate) fn wants_none_of(&self, id: PartitionId, omitted: &Omitted) -> bool {
+    pub fn wants_none_of(&self, id: PartitionId, omitted: &Omitted) -> bool {
         let excludes = |access: &super::Access| access.tails.interest.excludes(omitted);
         self.labels_alike(id, omitted) && self.access().is_some_and(excludes)
     }
@@ -146,7 +144,7 @@ impl Routing {
     }
 
     /// Like [`Self::reader`], but waits a few seconds for the leader's first answer.
-    pub(crate) fn reader_when_open(
+    pub fn reader_when_open(
         self: &Arc<Self>,
         id: PartitionId,
     ) -> BoxFuture<'_, Result<Reader, ErrorCode>> {
@@ -175,7 +173,7 @@ impl Routing {
     /// Whether the local replica can serve all reads of the partition: this node is a replica of
     /// the open segment, and the log is open. A follower without the producer state cannot, because
     /// such a follower does not know the last stable offset.
-    pub(crate) fn reads_here(&self, id: PartitionId) -> bool {
+    pub fn reads_here(&self, id: PartitionId) -> bool {
         let image = self.node.image();
         let open = image.partition(id).and_then(|record| record.active());
         let holds_open_segment = open.is_some_and(|open| {
@@ -188,7 +186,7 @@ impl Routing {
 
     /// Returns the leader's current committed end. Every record that was acknowledged before the
     /// call lies below that offset.
-    pub(crate) async fn leader_end(&self, id: PartitionId) -> Result<Offset, ErrorCode> {
+    pub async fn leader_end(&self, id: PartitionId) -> Result<Offset, ErrorCode> {
         Ok(self.leader_ends(id).await?.committed_end)
     }
 
@@ -203,7 +201,7 @@ impl Routing {
 
     /// Returns the offset of the first record that is new enough, or the committed end if there is
     /// none. Returns `None` if the look-up is not possible now. Needs feature level 2.
-    pub(crate) fn offset_at(
+    fn offset_at(
         self: &Arc<Self>,
         id: PartitionId,
         sought: Sought,
@@ -212,16 +210,12 @@ impl Routing {
             if let Some(here) = self.reader(id).ok()?.local() {
                 return self.offset_in(here, sought).await;
             }
-            self.leader_offset_at(id, sought).await
+            self.seek_at_leader(id, sought).await
         })
     }
 
     /// Like [`Self::offset_at`], but always asks the leader.
-    pub(crate) fn leader_offset_at(
-        &self,
-        id: PartitionId,
-        sought: Sought,
-    ) -> BoxFuture<'_, Option<Offset>> {
+    fn seek_at_leader(&self, id: PartitionId, sought: Sought) -> BoxFuture<'_, Option<Offset>> {
         Box::pin(async move {
             match self.leader(id) {
                 Leader::Here(partition) => self.offset_in(&partition, sought).await,
@@ -237,6 +231,35 @@ impl Routing {
         })
     }
 
+    /// Returns the offset of the first record that has arrived at `since` or later, or the
+    /// committed end if there is none. A producer's record counts with its timestamp.
+    pub fn arrived_since(
+        self: &Arc<Self>,
+        id: PartitionId,
+        since: TimestampMs,
+    ) -> BoxFuture<'_, Option<Offset>> {
+        self.offset_at(id, self.arrival(since))
+    }
+
+    /// Like [`Self::arrived_since`], but always asks the leader.
+    pub fn leader_arrived_since(
+        &self,
+        id: PartitionId,
+        since: TimestampMs,
+    ) -> BoxFuture<'_, Option<Offset>> {
+        self.seek_at_leader(id, self.arrival(since))
+    }
+
+    /// Like [`Self::leader_arrived_since`], but goes by the timestamps, as Kafka's `ListOffsets`
+    /// does.
+    pub fn leader_offset_at(
+        &self,
+        id: PartitionId,
+        at_least: TimestampMs,
+    ) -> BoxFuture<'_, Option<Offset>> {
+        self.seek_at_leader(id, Sought::AtLeast(at_least))
+    }
+
     /// Like [`Self::offset_at`], but searches the local replica.
     pub(super) async fn offset_in(&self, here: &Partition, sought: Sought) -> Option<Offset> {
         let end = here.ends().committed_end;
@@ -246,7 +269,7 @@ impl Routing {
 
     /// Returns the leader's current end offsets. Callers that wait at the same time share a request,
     /// so the ends of many partitions should be awaited together.
-    pub(crate) fn leader_ends(&self, id: PartitionId) -> BoxFuture<'_, Result<Ends, ErrorCode>> {
+    pub fn leader_ends(&self, id: PartitionId) -> BoxFuture<'_, Result<Ends, ErrorCode>> {
         Box::pin(async move {
             match self.leader(id) {
                 Leader::Here(partition) => Ok(partition.ends()),
@@ -314,7 +337,7 @@ impl Reader {
     /// records. Returns `None` if a plain read must be made.
     ///
     /// I-MQTT-14: the caller may use the chunk only after checking that no omitted record is wanted,
-    /// as [`crate::Core::wants_none_of`] does.
+    /// as [`Routing::wants_none_of`] does.
     pub fn read_partial(&self, read: &Read, isolation: Isolation) -> Option<(Chunk, Arc<Omitted>)> {
         let tail = self.tail.as_ref()?;
         let end = read.end.min(isolation.end_of(&self.ends()));

@@ -55,7 +55,7 @@ struct AppendService {
 impl Routing {
     /// Installs `appender` for the forwarded appends of this node and of other nodes, and starts
     /// serving them.
-    pub(crate) fn serve_appends(self: &Arc<Self>, appender: Weak<dyn Appender>) {
+    pub fn serve_appends(self: &Arc<Self>, appender: Weak<dyn Appender>) {
         self.appender.get_or_init(|| appender);
         let appends = AppendService {
             routing: Arc::downgrade(self),

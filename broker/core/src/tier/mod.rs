@@ -53,7 +53,7 @@ use crate::{
 
 /// Reads from the object store, and runs the background work of tiered storage. Every node has
 /// this part, even if tiered storage is disabled.
-pub(crate) struct Tiering {
+pub struct Tiering {
     node: Arc<LocalNode>,
     partitions: Arc<Partitions>,
     /// `None` if tiered storage is disabled.
@@ -97,7 +97,7 @@ impl Tiering {
     }
 
     /// Returns the tiered storage, or `None` if tiered storage is disabled.
-    pub(crate) fn tier(&self) -> Option<&Arc<Tier>> {
+    pub fn tier(&self) -> Option<&Arc<Tier>> {
         self.tier.as_ref()
     }
 

@@ -159,7 +159,7 @@ impl Tiering {
     }
 
     /// Whether a read from `from` on is expected to go to the store, and so may have to wait.
-    pub(crate) fn needs_store(&self, id: PartitionId, from: Offset) -> bool {
+    pub fn needs_store(&self, id: PartitionId, from: Offset) -> bool {
         let image = self.node.image();
         let record = image
             .partition(id)

@@ -330,7 +330,7 @@ impl TopicAdmin {
     }
 
     /// Returns the topic with the name of `new`, and creates the topic if necessary.
-    pub(crate) fn ensure_topic(
+    pub fn ensure_topic(
         self: &Arc<Self>,
         new: NewTopic,
     ) -> BoxFuture<'_, Result<Arc<Topic>, TopicError>> {

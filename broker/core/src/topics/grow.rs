@@ -34,7 +34,7 @@ impl NamesTopic for NewPartitionsRequest {
 
 impl TopicAdmin {
     /// Grows each topic independently, for as long as `quota` allows. A topic never shrinks.
-    pub(crate) async fn create_partitions(
+    pub async fn create_partitions(
         self: &Arc<Self>,
         requests: Vec<Checked<op::Alter, NewPartitionsRequest>>,
         validate_only: bool,

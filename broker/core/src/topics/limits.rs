@@ -42,11 +42,7 @@ pub(super) fn check_request(count: usize) -> Result<(), TopicError> {
 
 impl TopicAdmin {
     /// Rejects `added` more partitions if the cluster would exceed `mainstem.partitions.max`.
-    pub(crate) fn check_cluster_partitions(
-        &self,
-        image: &Image,
-        added: usize,
-    ) -> Result<(), TopicError> {
+    pub fn check_cluster_partitions(&self, image: &Image, added: usize) -> Result<(), TopicError> {
         let overflow = image.topic(OVERFLOW_TOPIC).filter(|topic| !topic.internal);
         let exempt = overflow.map_or(0, |topic| topic.partitions.len());
         let total = added + image.topic_index.client_partitions() - exempt;

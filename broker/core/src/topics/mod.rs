@@ -164,7 +164,7 @@ impl From<ProposeError> for TopicError {
 
 impl TopicRef<'_> {
     /// Looks up the topic in `image`, or returns Kafka's error code for an unknown name or id.
-    pub(crate) fn resolve(&self, image: &Image) -> Result<Arc<Topic>, ErrorCode> {
+    pub fn resolve(&self, image: &Image) -> Result<Arc<Topic>, ErrorCode> {
         let found = match self {
             Self::Name(name) => image.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition),
             Self::Id(id) => image.topic_by_id(*id).ok_or(ErrorCode::UnknownTopicId),
@@ -178,7 +178,7 @@ impl TopicRef<'_> {
 impl TopicAdmin {
     /// Creates each topic independently, for as long as `quota` allows. A denied request yields the
     /// denial's error.
-    pub(crate) async fn create_topics(
+    pub async fn create_topics(
         self: &Arc<Self>,
         requests: Vec<Checked<op::CreateTopic, NewTopicRequest>>,
         validate_only: bool,
@@ -327,7 +327,7 @@ impl TopicAdmin {
     }
 
     /// Creates the topics whose metadata a client has requested (`auto.create.topics.enable`).
-    pub(crate) async fn auto_create_topics(
+    pub async fn auto_create_topics(
         self: &Arc<Self>,
         names: Vec<Checked<op::CreateTopic, &str>>,
     ) -> Vec<Result<Arc<Topic>, TopicError>> {
@@ -366,7 +366,7 @@ impl TopicAdmin {
 
     /// Deletes each topic and all records independently, for as long as `quota` allows. An item
     /// that the caller has already rejected yields that rejection.
-    pub(crate) async fn delete_topics(
+    pub async fn delete_topics(
         self: &Arc<Self>,
         topics: Vec<Result<Permit<op::DeleteTopic, TopicRef<'_>>, TopicError>>,
         quota: &dyn MutationQuota,

@@ -128,7 +128,7 @@ impl OffsetGap {
 impl TopicAdmin {
     /// Creates `topic` with a partition for each of `histories`. Succeeds too if a topic with the
     /// same id exists.
-    pub(crate) fn restore_topic(
+    pub fn restore_topic(
         self: &Arc<Self>,
         topic: RestoredTopic,
         histories: Vec<History>,

@@ -149,6 +149,7 @@ impl Transactions {
         let id = self.offsets_partition(group)?;
         let partition = self
             .core()
+            .partitions
             .writable_partition(id)
             .map_err(|_| ErrorCode::NotCoordinator)?;
 

@@ -181,7 +181,7 @@ impl Group {
         if records > 0 {
             tracing::warn!(
                 group = %self.id,
-                partition = %self.core.partition_name(id),
+                partition = %self.core.node.partition_name(id),
                 records,
                 reason = "exhausted",
                 "gave up on records that have reached share.delivery.count.limit"
@@ -246,7 +246,7 @@ impl Group {
     fn discard(&self, partition: &Arc<SharePartition>, violation: LedgerViolation) {
         tracing::error!(
             group = %self.id,
-            partition = %self.core.partition_name(partition.id),
+            partition = %self.core.node.partition_name(partition.id),
             %violation,
             "share group position violates an invariant; reloading the stored position"
         );
@@ -331,7 +331,7 @@ impl Group {
     /// Releases expired locks, and drops the partitions that this node no longer leads.
     async fn watch(&self) {
         let env = &self.core.env;
-        let mut changes = self.core.led_changes();
+        let mut changes = self.core.partitions.led_changes();
         loop {
             let due = self.state.lock().due;
             let Some(wait) = due.checked_sub(env.now()).filter(|wait| !wait.is_zero()) else {
@@ -342,7 +342,9 @@ impl Group {
                 biased;
                 Ok(()) = changes.changed() => {
                     let all = self.partitions();
-                    let moved = all.iter().filter(|held| self.core.partition(held.id).is_err());
+                    let moved = all
+                        .iter()
+                        .filter(|held| self.core.partitions.partition(held.id).is_err());
                     moved.for_each(|partition| self.lose(partition));
                 }
                 () = self.is_due_earlier.notified() => {}
@@ -374,7 +376,9 @@ impl Group {
             };
             match loaded {
                 Ok(snapshot) => return partition.open(&snapshot, self.core.image().version),
-                Err(_) if self.core.partition(partition.id).is_err() => self.lose(&partition),
+                Err(_) if self.core.partitions.partition(partition.id).is_err() => {
+                    self.lose(&partition)
+                }
                 Err(code) if code.is_retriable() => self.pause_after(code).await,
                 Err(code) => {
                     partition.reject(code);
@@ -427,9 +431,10 @@ impl Group {
         let topic = UNCHECKED.topic(op::Describe, TopicRef::Id(id.topic))?;
         let level = Isolation::ReadUncommitted;
         let query = OffsetQuery::Timestamp(time);
-        let found = self
-            .core
-            .list_offset((topic, id.index), LeaderEpoch::NONE, level, query);
+        let found =
+            self.core
+                .fetch_path
+                .list_offset(topic, id.index, LeaderEpoch::NONE, level, query);
         Ok(Some(Box::pin(found).await?.offset).filter(|offset| *offset >= Offset::ZERO))
     }
 }

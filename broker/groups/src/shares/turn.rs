@@ -71,10 +71,11 @@ impl ShareExchange<'_> {
         } else {
             Isolation::ReadUncommitted
         };
-        if core.is_gateway() {
+        if core.node.is_gateway() {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
-        core.fetch_partition(topic, id.index, LeaderEpoch::NONE, isolation)
+        core.fetch_path
+            .fetch_partition(topic, id.index, LeaderEpoch::NONE, isolation)
     }
 
     /// Applies the acknowledgements of a request, and requests a write of the state.

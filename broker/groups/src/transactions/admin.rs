@@ -124,7 +124,11 @@ impl Transactions {
         topic: &str,
         index: PartitionIndex,
     ) -> Result<Vec<ProducerSnapshot>, ErrorCode> {
-        let partition = self.shared.core.partition(self.partition(topic, index)?)?;
+        let partition = self
+            .shared
+            .core
+            .partitions
+            .partition(self.partition(topic, index)?)?;
         let mut producers = partition.producers();
         producers.sort_by_key(|producer| producer.id);
         Ok(producers)
@@ -171,7 +175,7 @@ impl Transactions {
             tracing::warn!(
                 client_id = %caller.client_id,
                 reason = "WriteTxnMarkers",
-                partition = %self.shared.core.partition_name(*id),
+                partition = %self.shared.core.node.partition_name(*id),
                 producer_id = producer.id.0,
                 "wrote an abort marker without the transaction's coordinator"
             );
@@ -197,7 +201,7 @@ impl Transactions {
     pub fn partition(&self, topic: &str, index: PartitionIndex) -> Result<PartitionId, ErrorCode> {
         let core = &self.shared.core;
         let image = core.image();
-        let topic = core.find_topic(&image, &TopicRef::Name(topic))?.id;
+        let topic = TopicRef::Name(topic).resolve(&image)?.id;
         let id = PartitionId { topic, index };
         let found = image.partition(id).map(|_| id);
         found.ok_or(ErrorCode::UnknownTopicOrPartition)

@@ -147,7 +147,12 @@ impl Coordinator {
     /// learn at once of a successor. From memory alone, the coordinator could fence a valid
     /// producer, or mistake the commit of a later transaction for a retry.
     pub(super) async fn confirm(&self, term: &Term) -> Result<(), ErrorCode> {
-        if self.core.replica_count(self.log.partition_id(term.index)) <= 1 {
+        if self
+            .core
+            .partitions
+            .replica_count(self.log.partition_id(term.index))
+            <= 1
+        {
             return Ok(());
         }
         let barrier = Box::pin(self.core.metadata.barrier());
@@ -232,7 +237,7 @@ impl Coordinator {
         let (mut next, served) = loop {
             let now_ms = self.core.env.wall_ms();
             match machine::step(state.as_deref(), request, Inputs { now_ms, new_id }) {
-                Ok(Step::NeedsId) => new_id = Some(self.core.new_producer_id().await?),
+                Ok(Step::NeedsId) => new_id = Some(self.core.produce_path.new_producer_id().await?),
                 Ok(Step::Done) => {
                     if matches!(request, Request::End { .. }) {
                         self.confirm(&entry.term).await?;
@@ -385,7 +390,7 @@ impl Coordinator {
     fn report_cuts(&self, entry: &Entry, state: &TransactionState) {
         let producer_id = state.producer.id.0;
         for (id, base) in gaps::cut_partitions(&self.core, state) {
-            let partition = self.core.partition_name(id).to_string();
+            let partition = self.core.node.partition_name(id).to_string();
             tracing::error!(
                 transactional_id = %entry.id, %partition, producer_id, first_offset = base.0,
                 reason = "records_unverified",

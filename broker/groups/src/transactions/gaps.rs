@@ -50,7 +50,7 @@ impl Coordinator {
             if record(id)?.is_some_and(|partition| precedes_gap(partition, base)) {
                 tracing::warn!(
                     transactional_id = %entry.id,
-                    partition = %self.core.partition_name(id),
+                    partition = %self.core.node.partition_name(id),
                     reason = "records_lost",
                     "aborted a transaction that was open at an unclean recovery"
                 );

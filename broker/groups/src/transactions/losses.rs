@@ -95,7 +95,7 @@ impl Coordinator {
         let producer_id = state.producer.id.0;
         let mut next = state.clone();
         for (id, span) in lost {
-            let partition = self.core.partition_name(id).to_string();
+            let partition = self.core.node.partition_name(id).to_string();
             tracing::error!(
                 transactional_id = %entry.id, %partition, producer_id, first_offset = span.first.0,
                 reason = "records_lost",

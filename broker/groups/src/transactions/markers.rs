@@ -128,7 +128,7 @@ impl Markers {
             if env.now() >= warn_at {
                 warn_at = env.now() + WARN_AFTER;
                 tracing::warn!(
-                    partition = %self.core.partition_name(first),
+                    partition = %self.core.node.partition_name(first),
                     reason = code.name(),
                     producer_id = marker.producer.id.0,
                     "failed to write a transaction marker; retrying"
@@ -228,7 +228,10 @@ impl Markers {
         let mut spans = Vec::new();
         let mut partitions = Vec::with_capacity(call.partitions.len());
         for &(id, epoch) in &call.partitions {
-            let ready = match (self.shared.upgrade(), self.core.writable_partition(id)) {
+            let ready = match (
+                self.shared.upgrade(),
+                self.core.partitions.writable_partition(id),
+            ) {
                 (Some(shared), Ok(_)) => shared.settle(id, producer).await.map(|_| epoch),
                 (_, Err(code)) => Err(code),
                 (None, _) => Err(ErrorCode::NotLeaderOrFollower),
@@ -272,7 +275,7 @@ impl Markers {
 
     /// Returns the span of the producer's open transaction in a partition.
     fn span(&self, id: PartitionId, producer: ProducerId) -> Option<Span> {
-        let partition = self.core.partition(id).ok()?;
+        let partition = self.core.partitions.partition(id).ok()?;
         let producer = partition.producer(producer)?;
         let first = producer.transaction_start?;
         // Committed offsets have no sequences, so the producer state lacks their last offset.
@@ -318,7 +321,7 @@ impl Markers {
         id: PartitionId,
         marker: TransactionMarker,
     ) -> Result<Written, ErrorCode> {
-        let partition = self.core.writable_partition(id)?;
+        let partition = self.core.partitions.writable_partition(id)?;
         let image = self.core.image();
         if let Some(topic) = image.topic_by_id(id.topic).filter(|topic| topic.internal) {
             return if topic.name == OFFSETS_TOPIC {
@@ -328,7 +331,7 @@ impl Markers {
             };
         }
         // Each retry would append another marker that cannot be committed.
-        let (in_sync, needed) = self.core.in_sync(id);
+        let (in_sync, needed) = self.core.partitions.in_sync(id);
         if in_sync < needed {
             return Err(ErrorCode::NotEnoughReplicas);
         }

@@ -139,7 +139,11 @@ impl Transactions {
         transaction: TransactionRef<'_>,
         targets: &[(TopicRef<'_>, PartitionIndex)],
     ) -> Verified {
-        let (mut verified, mut first) = self.core().begin_verification(transaction, targets).await;
+        let (mut verified, mut first) = self
+            .core()
+            .produce_path
+            .begin_verification(transaction, targets)
+            .await;
 
         let mut has_ended = false;
         let mut unsettled = Vec::new();
@@ -150,7 +154,11 @@ impl Transactions {
             }
         }
         if has_ended {
-            (verified, first) = self.core().begin_verification(transaction, targets).await;
+            (verified, first) = self
+                .core()
+                .produce_path
+                .begin_verification(transaction, targets)
+                .await;
         }
         for (id, code) in unsettled {
             verified.reject(id, code);

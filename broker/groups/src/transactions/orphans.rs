@@ -47,7 +47,7 @@ impl TransactionService {
                 }
 
                 with_open_transactions.insert(id);
-                if !self.core.leads(id) {
+                if !self.core.partitions.leads(id) {
                     continue;
                 }
                 for producer in partition.producers() {
@@ -61,7 +61,7 @@ impl TransactionService {
     /// that case. Must precede each batch and marker of the producer, which would otherwise join or
     /// end the orphan.
     pub(super) async fn settle(&self, id: PartitionId, of: ProducerId) -> Result<bool, ErrorCode> {
-        let Ok(partition) = self.core.partition(id) else {
+        let Ok(partition) = self.core.partitions.partition(id) else {
             return Ok(false);
         };
         let Some((orphan, producer)) = self.orphan(&partition, of) else {
@@ -149,7 +149,7 @@ impl TransactionService {
     }
 
     fn report(&self, orphan: Orphan, name: &str, commit: bool, doubt: Option<&str>) {
-        let partition = self.core.partition_name(orphan.partition).to_string();
+        let partition = self.core.node.partition_name(orphan.partition).to_string();
         let producer_id = orphan.producer.id.0;
         let first_offset = orphan.first.0;
         let Some(reason) = doubt else {

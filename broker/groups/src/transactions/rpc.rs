@@ -101,7 +101,7 @@ pub(super) async fn ask_fate(
 }
 
 async fn call(core: &Core, to: BrokerId, body: Bytes) -> Option<Bytes> {
-    let peers = core.access()?.peers();
+    let peers = core.routing.access()?.peers();
     peers
         .call_when_free(to, Service::TRANSACTIONS, body, CALL_LIMIT)
         .await

@@ -84,7 +84,7 @@ async fn coordinator_whose_successor_has_written_a_marker_verifies_no_batch() {
     let producer = init(&transactions, "id").await.expect("an id");
     let added = transactions.add_partitions("id", producer, vec![id]).await;
     assert_eq!(added, Ok(()));
-    let partition = core.partition(id).expect("led");
+    let partition = core.partitions.partition(id).expect("led");
     let runtime = &transactions.shared.coordinator().expect("found").runtime;
     let own_epoch = runtime.serving("id").expect("a term").since.0;
     let transaction = TransactionRef {

@@ -17,13 +17,15 @@ pub fn partitions_of(topic: &Topic) -> impl Iterator<Item = PartitionId> + use<>
 
 /// Whether `mqtt.access` lets subscribers read a topic's records.
 pub fn is_readable(core: &Core, topic: &Topic) -> bool {
-    mapping::is_readable(mapping::access(topic, &core.topic_config(topic)))
+    mapping::is_readable(mapping::access(topic, &core.partitions.topic_config(topic)))
 }
 
 /// Whether only the broker may publish to an MQTT topic, because presence is on.
 #[inline]
 pub fn is_reserved_for_presence(core: &Core, name: &str) -> bool {
-    presence::is_name(name) && core.wants_presence() && core.image().presence_topic().is_some()
+    presence::is_name(name)
+        && core.config_admin.wants_presence()
+        && core.image().presence_topic().is_some()
 }
 
 /// Whether an MQTT topic is that of a Sparkplug certificate, and only the publishers of the birth may

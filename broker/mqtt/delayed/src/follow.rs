@@ -38,7 +38,7 @@ struct PartitionFollower<'a> {
 /// Waits until the topic exists. A broker with `mqtt.emqx.topics` on creates the topic.
 async fn open(core: &Arc<Core>) -> InternalTopic {
     let mut changes = core.metadata.changes();
-    let creates = core.config.mqtt.emqx_topics && !core.is_gateway();
+    let creates = core.config.mqtt.emqx_topics && !core.node.is_gateway();
     let mut is_logged = false;
     loop {
         changes.borrow_and_update();
@@ -178,7 +178,7 @@ impl PartitionFollower<'_> {
         let slot = self.slot;
         let id = self.topic.partition_id(self.index);
         let end = loop {
-            match core.leader_ends(id).await {
+            match core.routing.leader_ends(id).await {
                 Ok(ends) => break ends.log_end,
                 Err(_) => core.env.sleep(END_PAUSE).await,
             }

@@ -131,7 +131,7 @@ impl Delayed {
         let each = (0..).zip(&self.slots).map(|(index, slot)| {
             let id = topic.partition_id(PartitionIndex(index));
             async move {
-                let end = self.core.leader_end(id).await.ok()?;
+                let end = self.core.routing.leader_end(id).await.ok()?;
                 slot.until_applied(end).await;
                 Some(())
             }

@@ -165,7 +165,7 @@ impl Term {
         let id = self.topic.partition_id(self.index);
         let count = records.len() as i64;
         let failed = |code: ErrorCode| {
-            let name = self.delayed.core.partition_name(id);
+            let name = self.delayed.core.node.partition_name(id);
             PublishError::Transient(format!("partition {name}: {code}"))
         };
         let leads = || {

@@ -304,13 +304,13 @@ impl Retained {
             .core
             .log
             .partition(id)
-            .and_then(|_| self.core.reader(id).ok());
+            .and_then(|_| self.core.routing.reader(id).ok());
         let in_sync = reader.filter(|reader| reader.local().is_some() && !reader.is_catching_up());
         if in_sync.is_some_and(|reader| progress.borrow().stable >= reader.ends().log_end) {
             return true;
         }
 
-        let Ok(ends) = self.core.leader_ends(id).await else {
+        let Ok(ends) = self.core.routing.leader_ends(id).await else {
             return false;
         };
         let seen = if self.reads_uncommitted(topic) {

@@ -129,7 +129,7 @@ impl Retained {
         }
         // Most topics do not have the key, and their configs need not be resolved.
         topic.configs.contains_key("mqtt.retained") && {
-            let config = self.core.topic_config(topic);
+            let config = self.core.partitions.topic_config(topic);
             config.mqtt_retained == MqttRetained::LastValue
                 && mapping::is_readable(mapping::access(topic, &config))
         }
@@ -137,7 +137,8 @@ impl Retained {
 
     /// Whether subscribers get a topic's records before their transactions commit.
     pub fn reads_uncommitted(&self, topic: &Topic) -> bool {
-        self.core.topic_config(topic).mqtt_isolation == mainstem_config::Isolation::ReadUncommitted
+        self.core.partitions.topic_config(topic).mqtt_isolation
+            == mainstem_config::Isolation::ReadUncommitted
     }
 
     /// Returns the start offset of a subscription in a partition that ends at `end`. Last values
@@ -147,13 +148,13 @@ impl Retained {
         if !self.retains_last_values(topic) || self.reads_uncommitted(topic) {
             return end;
         }
-        let ends = Box::pin(self.core.leader_ends(id)).await;
+        let ends = Box::pin(self.core.routing.leader_ends(id)).await;
         ends.map_or(end, |ends| ends.stable_end.min(end))
     }
 
     /// Wakes the tasks of the partitions whose leaders, replicas or configs change, and the sweep.
     pub(super) async fn watch_metadata(self: Arc<Self>) {
-        let mut changes = self.core.partition_changes();
+        let mut changes = self.core.partitions.partition_changes();
         let mut routes_version = 0;
         while let Some(ids) = changes.wait().await {
             let image = self.core.image();
@@ -166,7 +167,7 @@ impl Retained {
             }
             let mut is_sweep_due = self.index.read().overtaken().next().is_some();
             for id in ids {
-                if self.is_last_value(id) && self.core.leads(id) {
+                if self.is_last_value(id) && self.core.partitions.leads(id) {
                     self.source(id);
                 }
                 let source = self.known_source(id);
@@ -196,16 +197,16 @@ impl Retained {
                 deferred.clear();
                 source.rewind_to_deferred();
             }
-            let Ok(partition) = self.core.partition(source.id) else {
+            let Ok(partition) = self.core.partitions.partition(source.id) else {
                 source.wake.notified().await;
                 continue;
             };
             let step = self.step(&source, &partition, &mut loaded_since, &mut deferred);
             if let Err(error) = step.await {
-                if self.core.leads(source.id) {
+                if self.core.partitions.leads(source.id) {
                     tracing::warn!(
                         %error,
-                        partition = %self.core.partition_name(source.id),
+                        partition = %self.core.node.partition_name(source.id),
                         "failed to store retained messages; retrying"
                     );
                 }
@@ -340,13 +341,16 @@ impl Retained {
             at_least_one_batch: true,
             end: isolation.end_of(&partition.ends()),
         };
-        let found = self.core.read_replica_isolated(partition, read, isolation);
+        let found = self
+            .core
+            .routing
+            .read_replica_isolated(partition, read, isolation);
         let Some((mut chunk, is_corrupt)) = advanced(found.await, from) else {
             return Err(unavailable(&self.core, id, &"failed to read the log"));
         };
         if is_corrupt {
             tracing::error!(
-                partition = %self.core.partition_name(id),
+                partition = %self.core.node.partition_name(id),
                 %from,
                 end = %chunk.next,
                 "skipped corrupt records; retained messages among them are lost"

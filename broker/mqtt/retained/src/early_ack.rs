@@ -211,7 +211,7 @@ impl Retained {
         let partition = pending.partition();
 
         // Under another flush policy, the entry may be the only copy that is synced.
-        let is_synced = self.core.led(partition).ok()?.ends().synced_end > offset;
+        let is_synced = self.core.partitions.led(partition).ok()?.ends().synced_end > offset;
         if !is_synced
             || !is_single_node(&self.core)
             || !syncs_before_ack(&self.core, partition, offset)
@@ -267,7 +267,7 @@ impl Retained {
                 *end = offset.next().max(*end);
             });
         }
-        ends.retain(|(_, id), _| is_single_node(&self.core) || self.core.leads(*id));
+        ends.retain(|(_, id), _| is_single_node(&self.core) || self.core.partitions.leads(*id));
 
         let waits = ends.into_iter().map(|((index, id), end)| async move {
             let Some(source) = self.known_source(id) else {

@@ -193,7 +193,7 @@ impl Retained {
         }
         if let Some(id) = partitions.iter().find(|id| self.is_marked(**id)) {
             tracing::warn!(
-                partition = %self.core.partition_name(*id),
+                partition = %self.core.node.partition_name(*id),
                 "timed out waiting for retained messages to be stored; a new subscription may get some late"
             );
         }
@@ -221,7 +221,7 @@ impl Retained {
         let mut all = JoinAnswer::default();
         let mut by_leader: BTreeMap<BrokerId, Vec<PartitionId>> = BTreeMap::new();
         for id in partitions {
-            match self.core.leader(id) {
+            match self.core.routing.leader(id) {
                 Leader::Here(_) => by_leader.entry(self.core.node_id()).or_default().push(id),
                 Leader::At(leader) if may_call => by_leader.entry(leader).or_default().push(id),
                 Leader::Nobody => all.unfinished.push(id),
@@ -257,7 +257,7 @@ impl Retained {
 
     async fn call(&self, leader: BrokerId, partitions: &[PartitionId]) -> Option<JoinAnswer> {
         let body = codec::encode(VERSION, partitions);
-        let peers = self.core.access()?.peers();
+        let peers = self.core.routing.access()?.peers();
         let call = peers.call_when_free(leader, Service::MQTT_RETAINED, body, CALL_TIMEOUT);
         codec::decode(VERSION, &call.await.ok()?)
     }
@@ -274,7 +274,7 @@ impl Retained {
         let mut unfinished = Vec::new();
         let mut waits = Vec::new();
         for id in partitions {
-            let Ok(partition) = core.led(id) else {
+            let Ok(partition) = core.partitions.led(id) else {
                 unfinished.push(id);
                 continue;
             };
@@ -286,7 +286,7 @@ impl Retained {
                         .env
                         .timeout(limit, source.reach_for(core, end, deferred))
                         .await;
-                    (!matches!(reached, Ok(true)) || !core.leads(id)).then_some(id)
+                    (!matches!(reached, Ok(true)) || !core.partitions.leads(id)).then_some(id)
                 });
             }
         }

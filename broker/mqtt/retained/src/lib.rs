@@ -242,10 +242,12 @@ impl Retained {
         self.serve_joins();
         self.recovered().await;
         let unmarked = Arc::downgrade(&self.unmarked);
-        self.core.hold_deletion_for(unmarked);
+        self.core.partitions.hold_deletion_for(unmarked);
         let unscanned = Arc::downgrade(&self.unscanned);
-        self.core.hold_deletion_on_full_disk_for(unscanned);
-        if let Some(tier) = self.core.tier() {
+        self.core
+            .partitions
+            .hold_deletion_on_full_disk_for(unscanned);
+        if let Some(tier) = self.core.tiering.tier() {
             let reader = Arc::downgrade(self);
             tier.uploads.set_local_reader(reader);
         }

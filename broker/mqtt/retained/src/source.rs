@@ -233,7 +233,7 @@ impl Pending {
         let mut flagged = source.flagged.subscribe();
         source.request_scan(offset);
         while flagged.borrow_and_update().scanned <= offset {
-            if core.stop.is_cancelled() || !core.leads(source.id) {
+            if core.stop.is_cancelled() || !core.partitions.leads(source.id) {
                 let reason = "this node is no longer the leader";
                 return Err(unavailable(core, source.id, &reason));
             }
@@ -383,7 +383,7 @@ impl Source {
     /// Waits until all committed records with the RETAIN flag have entries, if this node leads the
     /// partition. Returns `false` if the scan makes no progress.
     pub(super) async fn reach_end(&self, core: &Core) -> bool {
-        let Ok(partition) = core.led(self.id) else {
+        let Ok(partition) = core.partitions.led(self.id) else {
             return true;
         };
         self.reach(core, partition.ends().committed_end).await
@@ -611,7 +611,7 @@ impl Retained {
         let _ = self.core.env.timeout(APPLY_WAIT, all).await;
 
         for source in self.all_sources() {
-            let led = self.core.led(source.id);
+            let led = self.core.partitions.led(source.id);
             if led.is_ok_and(|partition| !source.is_derived(&self.core, &partition)) {
                 self.withhold_outdated(&source).await;
             }

@@ -57,7 +57,7 @@ pub(super) fn raise(ends: &mut Written, other: &Written) {
 
 /// A transient failure whose reason names the partition.
 pub(super) fn unavailable(core: &Core, id: PartitionId, reason: &dyn Display) -> PublishError {
-    let name = core.partition_name(id);
+    let name = core.node.partition_name(id);
     PublishError::Transient(format!("partition {name}: {reason}"))
 }
 
@@ -134,7 +134,7 @@ impl RetainedStore {
     }
 
     pub(super) fn leads(&self, index: PartitionIndex) -> bool {
-        self.core().leads(self.topic.partition_id(index)) && self.check(index).is_ok()
+        self.core().partitions.leads(self.topic.partition_id(index)) && self.check(index).is_ok()
     }
 
     pub(super) fn led(&self) -> Vec<PartitionIndex> {
@@ -206,6 +206,7 @@ impl RetainedStore {
         let id = self.topic.partition_id(index);
         let reader = self
             .core()
+            .routing
             .reader_when_open(id)
             .await
             .map_err(|code| self.unavailable(index, &code))?;
@@ -269,6 +270,7 @@ impl RetainedStore {
         let core = self.core();
         let id = self.topic.partition_id(index);
         if core
+            .partitions
             .led(id)
             .is_ok_and(|led| self.applied(index) >= led.ends().committed_end)
         {
@@ -276,7 +278,7 @@ impl RetainedStore {
         }
         let asking = async {
             loop {
-                match core.leader_end(id).await {
+                match core.routing.leader_end(id).await {
                     Ok(end) => return end,
                     Err(_) => core.env.sleep(RETRY_PAUSE).await,
                 }
@@ -326,7 +328,11 @@ impl RetainedStore {
 
     /// Fails if a partition has failed to load. Such a partition accepts no records.
     pub(super) fn check(&self, index: PartitionIndex) -> Result<(), PublishError> {
-        if self.core().is_broken(self.topic.partition_id(index)) {
+        if self
+            .core()
+            .partitions
+            .is_broken(self.topic.partition_id(index))
+        {
             Err(self.unavailable(index, &"failed to load retained messages"))
         } else {
             Ok(())

@@ -81,7 +81,7 @@ impl Retained {
     async fn rewrite_overtaken(&self) -> Result<(), PublishError> {
         let is_ours = |(topic, latest): &(&Arc<str>, Place)| {
             let index = self.store.index_of(topic);
-            (self.store.leads(index) || self.core.leads(latest.partition))
+            (self.store.leads(index) || self.core.partitions.leads(latest.partition))
                 && self.store.check(index).is_ok()
         };
         let ours = || -> Vec<(Arc<str>, Place)> {

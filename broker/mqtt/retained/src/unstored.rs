@@ -67,7 +67,7 @@ impl Retained {
     /// can do without it, as those of QoS 0 can.
     async fn has_acknowledged_entries(&self, source: &Source) -> bool {
         let core = &self.core;
-        let Ok(partition) = core.partition(source.id) else {
+        let Ok(partition) = core.partitions.partition(source.id) else {
             let is_deleted = core.image().partition(source.id).is_none();
             return is_deleted || !self.early_acks.has_any_in(source.id);
         };
@@ -84,7 +84,7 @@ impl Retained {
     /// when the scan has stalled.
     pub(super) async fn withhold_outdated(&self, source: &Source) {
         if self.may_have_early_acks(source)
-            && let Ok(partition) = self.core.partition(source.id)
+            && let Ok(partition) = self.core.partitions.partition(source.id)
         {
             self.find_outdated(source, &partition).await;
         }
@@ -148,6 +148,7 @@ impl Retained {
         };
         let found = self
             .core
+            .routing
             .read_replica_isolated(partition, read, Isolation::ReadUncommitted)
             .await;
         advanced(found, from).map(|(chunk, _)| chunk)

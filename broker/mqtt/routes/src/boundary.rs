@@ -63,7 +63,7 @@ pub(super) enum BoundaryEnd {
 }
 
 pub(super) fn unavailable(core: &Core, id: PartitionId, code: ErrorCode) -> AdminError {
-    let name = core.partition_name(id);
+    let name = core.node.partition_name(id);
     let message = format!("partition {name} is unavailable ({code}); try again");
     AdminError::new(ErrorCode::LeaderNotAvailable, message)
 }
@@ -222,6 +222,7 @@ impl Router {
             for id in partitions_of(topic) {
                 let ends = self
                     .core
+                    .routing
                     .leader_ends(id)
                     .await
                     .map_err(|code| unavailable(&self.core, id, code))?;
@@ -297,18 +298,18 @@ impl Router {
     }
 
     async fn ask_leader(&self, id: PartitionId, version: u64, floor: u64) -> Option<Offset> {
-        let Leader::At(leader) = self.core.leader(id) else {
+        let Leader::At(leader) = self.core.routing.leader(id) else {
             self.until_applied(version).await.then_some(())?;
             return self.fence_here(id, floor).await;
         };
         let body = encode_call(version, Some(RoutesOperation::Fence { floor, id }));
-        let peers = self.core.access()?.peers();
+        let peers = self.core.routing.access()?.peers();
         let call = peers.call(leader, Service::MQTT_ROUTES, body, APPLY_TIMEOUT);
         codec::decode(VERSION, &call.await.ok()?)
     }
 
     async fn fence_here(&self, id: PartitionId, floor: u64) -> Option<Offset> {
-        let Leader::Here(partition) = self.core.leader(id) else {
+        let Leader::Here(partition) = self.core.routing.leader(id) else {
             return None;
         };
         self.fence.raise(&partition, floor);
@@ -430,7 +431,7 @@ impl Router {
             is_confirmed &= self.drain(version).await;
         }
 
-        let Some(access) = self.core.access() else {
+        let Some(access) = self.core.routing.access() else {
             return is_confirmed;
         };
         let live: Vec<_> = live_nodes(&self.core.image()).map(|node| node.id).collect();
@@ -458,7 +459,7 @@ impl Router {
     /// topics of `version`. Followers of a reopened topic start at the topic's end, so they must
     /// exist before the next publish.
     async fn drain(&self, version: u64) -> bool {
-        self.core.drain_forwarded(None, DRAIN_TIMEOUT).await;
+        self.core.routing.drain_forwarded(None, DRAIN_TIMEOUT).await;
         let ids: Vec<_> = losers_at(&self.core.image(), version)
             .unwrap_or_default()
             .iter()
@@ -466,6 +467,7 @@ impl Router {
             .collect();
         let draining = self
             .core
+            .routing
             .drain_forwarded(Some(ids.as_slice()), LOSERS_DRAIN_TIMEOUT);
         draining.await;
         let mut followed = self.followed.subscribe();
@@ -483,7 +485,8 @@ impl Router {
     /// just read from a partition. A change is settled without fenced nodes, so a node that may be
     /// fenced asks the leader.
     pub async fn knows_changes(&self, id: PartitionId, known: u64) -> bool {
-        if self.core.may_be_fenced() && !Box::pin(self.leader_confirms(id, known)).await {
+        if self.core.replication.may_be_fenced() && !Box::pin(self.leader_confirms(id, known)).await
+        {
             return false;
         }
         self.core.image().mqtt_routes.version() <= known
@@ -492,7 +495,9 @@ impl Router {
     /// Whether the partition's leader knows no route change after version `known`. True if no other
     /// node leads the partition.
     pub async fn leader_confirms(&self, id: PartitionId, known: u64) -> bool {
-        let (Leader::At(leader), Some(access)) = (self.core.leader(id), self.core.access()) else {
+        let (Leader::At(leader), Some(access)) =
+            (self.core.routing.leader(id), self.core.routing.access())
+        else {
             return true;
         };
         if self.core.image().feature_level < FeatureLevel::V3 {
@@ -511,7 +516,7 @@ impl Router {
     /// Waits until this node and its authorizer have applied `version`. Returns `false` on a
     /// timeout.
     async fn until_applied(&self, version: u64) -> bool {
-        let has_applied = self.core.has_applied(version, APPLY_TIMEOUT).await;
+        let has_applied = self.core.node.has_applied(version, APPLY_TIMEOUT).await;
         if let Some(security) = &self.security {
             security.authorizer().refresh();
         }

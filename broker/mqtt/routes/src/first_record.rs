@@ -36,7 +36,7 @@ const FIRST_BATCH: Read = Read {
 pub(crate) fn start(core: &Arc<Core>) {
     // A choice would outrank the node's default.
     let has_default = core.config.topic.history_compression().is_some();
-    if has_default || core.is_gateway() {
+    if has_default || core.node.is_gateway() {
         return;
     }
 
@@ -97,7 +97,7 @@ async fn has_first_record_from_mqtt(
     topic: &Topic,
     id: PartitionId,
 ) -> Option<bool> {
-    let partition = core.partition(id).ok()?;
+    let partition = core.partitions.partition(id).ok()?;
     if partition.ends().committed_end == Offset::ZERO {
         return None;
     }
@@ -105,7 +105,7 @@ async fn has_first_record_from_mqtt(
         .partitions
         .iter()
         .any(|record| record.log_start > Offset::ZERO);
-    if has_deleted || core.topic_config(topic).cleanup.compact {
+    if has_deleted || core.partitions.topic_config(topic).cleanup.compact {
         return Some(false);
     }
 
@@ -131,10 +131,10 @@ async fn has_first_record_from_mqtt(
 /// Returns the timestamp of a partition's first record, or the latest possible time if it is empty.
 /// Returns `None` if the partition cannot be read now.
 async fn first_timestamp(core: &Arc<Core>, id: PartitionId) -> Option<TimestampMs> {
-    if core.leader_end(id).await.ok()? == Offset::ZERO {
+    if core.routing.leader_end(id).await.ok()? == Offset::ZERO {
         return Some(TimestampMs(i64::MAX));
     }
-    let reader = core.reader_when_open(id).await.ok()?;
+    let reader = core.routing.reader_when_open(id).await.ok()?;
     let chunk = reader.read(FIRST_BATCH).await.ok()?;
     Some(arrival_of(&first_header(&chunk)?))
 }
@@ -170,7 +170,7 @@ async fn choose_compression(core: &Core, topic: &Topic) {
         core.env.sleep(INTERVAL).await;
     }
 
-    let is_unlimited = core.topic_config(topic).retention_bytes < 0;
+    let is_unlimited = core.partitions.topic_config(topic).retention_bytes < 0;
     if is_unlimited && !topic.configs.contains_key("retention.bytes") {
         let name = &topic.name;
         tracing::warn!(

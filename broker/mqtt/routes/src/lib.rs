@@ -299,13 +299,13 @@ impl Router {
 
     /// The access that `mqtt.access` gives MQTT clients to a Kafka topic.
     pub fn access(&self, topic: &Topic) -> MqttAccess {
-        mapping::access(topic, &self.core.topic_config(topic))
+        mapping::access(topic, &self.core.partitions.topic_config(topic))
     }
 
     /// Whether the publishes of the first level of `own` go to the overflow topic, because `own` is
     /// closed to MQTT.
     fn diverts(&self, image: &Image, own: &Topic) -> bool {
-        let config = self.core.topic_config(own);
+        let config = self.core.partitions.topic_config(own);
         mapping::access(own, &config) == MqttAccess::None
             && !mapping::rejects_by_default(image, own, &config)
     }
@@ -565,20 +565,28 @@ impl Router {
         let exempt = overflow.is_some_and(|topic| topic.origin == TopicOrigin::Mqtt);
         let count = image.topic_index.mqtt_topics() - usize::from(exempt);
         count < self.core.config.mqtt.created_topics_max
-            && self.core.check_cluster_partitions(image, 1).is_ok()
+            && self
+                .core
+                .topic_admin
+                .check_cluster_partitions(image, 1)
+                .is_ok()
     }
 
     async fn create(&self, name: &str) -> Result<Arc<Topic>, PublishError> {
         let new = self.new_topic(name, 1, TopicOrigin::Mqtt);
         let transient = |error: TopicError| PublishError::Transient(error.message);
-        self.core.ensure_topic(new).await.map_err(transient)
+        self.core
+            .topic_admin
+            .ensure_topic(new)
+            .await
+            .map_err(transient)
     }
 
     /// Creates the topic of a route. An operator chose the topic, so it is exempt from the count
     /// limit and the disk budget of the topics that clients create.
     async fn create_target(&self, name: &str, partitions: i32) -> Result<Arc<Topic>, TopicError> {
         let new = self.new_topic(name, partitions, TopicOrigin::AutoCreated);
-        self.core.ensure_topic(new).await
+        self.core.topic_admin.ensure_topic(new).await
     }
 
     fn new_topic(&self, name: &str, partitions: i32, origin: TopicOrigin) -> NewTopic {

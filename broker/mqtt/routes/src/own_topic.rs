@@ -85,7 +85,7 @@ impl Router {
             topic: topic.id,
             index: PartitionIndex(0),
         };
-        self.core.image().brokers.len() == 1 && !self.core.leads(first)
+        self.core.image().brokers.len() == 1 && !self.core.partitions.leads(first)
     }
 
     /// Waits until the topics that this node is creating accept appends.

@@ -19,7 +19,7 @@ pub fn warn_if_short(core: &Core) {
         let retention_ms = topic.configs.get("retention.ms");
         topic.origin == TopicOrigin::Mqtt
             && retention_ms.is_some()
-            && core.topic_config(topic).retention_ms == DAY_MS
+            && core.partitions.topic_config(topic).retention_ms == DAY_MS
     });
     if let Some(first) = short.next() {
         tracing::warn!(

@@ -119,6 +119,7 @@ impl StoredDataSearch<'_> {
     async fn search_partition(&mut self, topic: &Topic, id: PartitionId) -> Result<(), AdminError> {
         let core = &self.router.core;
         let ends = core
+            .routing
             .leader_ends(id)
             .await
             .map_err(|code| unavailable(core, id, code))?;
@@ -132,6 +133,7 @@ impl StoredDataSearch<'_> {
             }
 
             let reader = core
+                .routing
                 .reader_when_open(id)
                 .await
                 .map_err(|code| unavailable(core, id, code))?;

@@ -123,20 +123,20 @@ impl Router {
     }
 
     fn unsearchable(&self, id: PartitionId, code: ErrorCode) -> PublishError {
-        let name = self.core.partition_name(id);
+        let name = self.core.node.partition_name(id);
         PublishError::Transient(format!("partition {name}: {code}"))
     }
 
     /// Searches one partition, reading only the records of `level`.
     async fn search(&self, how: &Scan<'_>, level: &str) -> Result<bool, ErrorCode> {
-        let ends = self.core.leader_ends(how.partition).await?;
+        let ends = self.core.routing.leader_ends(how.partition).await?;
         let mut from = ends.log_start;
         let end = ends.committed_end;
         let filters = LabelFilters::new([format!("{level}/#").as_str()]);
 
         let mut is_found = false;
         while from < end && !is_found {
-            let reader = self.core.reader_when_open(how.partition).await?;
+            let reader = self.core.routing.reader_when_open(how.partition).await?;
             let read = Read {
                 from,
                 bytes_max: FOLLOW_READ_BYTES,

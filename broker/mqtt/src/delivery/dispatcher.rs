@@ -174,7 +174,7 @@ impl Dispatcher {
     pub(super) async fn run(mut self) {
         let core = self.deliverer.core.clone();
         while !self.stop.is_cancelled() {
-            match core.reader(self.tail.partition()) {
+            match core.routing.reader(self.tail.partition()) {
                 Ok(reader) => match self.follow(&reader).await {
                     FollowEnd::Over => return,
                     FollowEnd::Moved => {}
@@ -319,7 +319,7 @@ impl Dispatcher {
             ReadError::Removed => ReadResult::End(FollowEnd::Over),
             ReadError::NotHeld { .. } | ReadError::Io(_) => {
                 tracing::warn!(
-                    partition = %self.deliverer.core.partition_name(self.tail.partition()),
+                    partition = %self.deliverer.core.node.partition_name(self.tail.partition()),
                     %error,
                     "failed to read partition for mqtt delivery; retrying"
                 );

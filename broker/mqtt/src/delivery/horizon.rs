@@ -28,7 +28,7 @@ pub(super) struct Horizon {
 impl Deliverer {
     /// The `mqtt.isolation` of a topic.
     pub(crate) fn isolation(&self, topic: &Topic) -> Isolation {
-        match self.core.topic_config(topic).mqtt_isolation {
+        match self.core.partitions.topic_config(topic).mqtt_isolation {
             mainstem_config::Isolation::ReadCommitted => Isolation::ReadCommitted,
             mainstem_config::Isolation::ReadUncommitted => Isolation::ReadUncommitted,
         }

@@ -103,6 +103,6 @@ impl Deliverer {
         if self.core.image().partition(partition).is_none() {
             return Some(true);
         }
-        Some(self.core.leader_end(partition).await.ok()? <= offset)
+        Some(self.core.routing.leader_end(partition).await.ok()? <= offset)
     }
 }

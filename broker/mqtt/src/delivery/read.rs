@@ -112,14 +112,15 @@ impl Deliverer {
             .topic_by_id(id.topic)
             .and_then(|topic| filters.labels(topic))
             .and_then(|labels| {
-                let reader = self.core.reader(id).ok()?;
+                let reader = self.core.routing.reader(id).ok()?;
                 Some(reader.skip_unmatched(labels, range))
             });
 
         // The index answers for the routes that this node knows. If the node may lack a route
         // change, a real read must decide.
         let knows_routes = || {
-            !self.core.may_be_fenced() && self.core.image().mqtt_routes.version() <= image.version
+            !self.core.replication.may_be_fenced()
+                && self.core.image().mqtt_routes.version() <= image.version
         };
         match skipped {
             Some(offset) if knows_routes() => offset,
@@ -148,7 +149,7 @@ impl Deliverer {
         let here = self.core.log.partition(id);
         let turns = if here.is_some_and(|here| here.segment_view(request.from).is_some()) {
             &kind.local
-        } else if self.core.needs_store(id, request.from) {
+        } else if self.core.tiering.needs_store(id, request.from) {
             &kind.store
         } else {
             &kind.remote
@@ -266,7 +267,7 @@ impl Deliverer {
     }
 
     pub(super) async fn reader(&self, id: PartitionId) -> Result<Reader, Reading> {
-        let opened = self.core.reader_when_open(id).await;
+        let opened = self.core.routing.reader_when_open(id).await;
         opened.map_err(|code| match code {
             ErrorCode::UnknownTopicOrPartition => Reading::Gone,
             _ => Reading::Retry,
@@ -334,7 +335,7 @@ impl Deliverer {
     /// Counts and logs records of a partition that a subscriber does not get, if there are any.
     pub(crate) fn record_drops(&self, why: Dropped, client_id: &str, count: u64, id: PartitionId) {
         if count > 0 {
-            let partition = self.core.partition_name(id);
+            let partition = self.core.node.partition_name(id);
             self.metrics.drops.record(why, client_id, count, &partition);
         }
     }

@@ -115,7 +115,7 @@ impl Deliverer {
     /// Returns the dispatchers' positions in all partitions of a Kafka topic, after starting the
     /// dispatchers that are missing.
     fn open_partitions(self: &Arc<Self>, topic: &Topic) -> Arc<TopicTails> {
-        let readers = partitions_of(topic).map(|id| self.core.reader(id).ok());
+        let readers = partitions_of(topic).map(|id| self.core.routing.reader(id).ok());
         let ends: Vec<_> = readers.map(|reader| Some(reader?.ends())).collect();
         let registry = &mut *self.dispatchers.0.lock();
         let known = registry.topics.get(&topic.id).and_then(Weak::upgrade);
@@ -191,7 +191,7 @@ impl Deliverer {
 impl OpenTopic<'_> {
     /// Returns the ends of a partition, or `None` if the partition cannot be read.
     pub(crate) fn ends(&self, partition: PartitionId) -> Option<Ends> {
-        Some(self.core.reader(partition).ok()?.ends())
+        Some(self.core.routing.reader(partition).ok()?.ends())
     }
 
     /// Returns the offset at which a subscriber resumes a partition that it last read up to `left`.
@@ -199,7 +199,7 @@ impl OpenTopic<'_> {
     pub(crate) fn resume_at(&self, left: Offset, ends: &Ends) -> Offset {
         // On a single node, a position is above the end only if a power cut has taken unsynced records. In a
         // cluster, the subscriber may come from a node that knew of more records, which must not come again.
-        if self.core.access().is_none() {
+        if self.core.routing.access().is_none() {
             left.min(ends.log_end)
         } else {
             left

@@ -176,7 +176,7 @@ impl<'a> BacklogCounter<'a> {
                     continue;
                 }
 
-                if self.purpose == Purpose::Totals && admin.core.needs_store(id, from) {
+                if self.purpose == Purpose::Totals && admin.core.tiering.needs_store(id, from) {
                     is_complete = false;
                     let local_start = image
                         .partition(id)

@@ -60,7 +60,7 @@ impl CountInputs {
             Entry::Vacant(unknown) => {
                 // If the count times out here, the next session does not wait for the same leader.
                 let ends = unknown.insert(None);
-                *ends = admin.core.leader_ends(id).await.ok();
+                *ends = admin.core.routing.leader_ends(id).await.ok();
                 *ends
             }
         }
@@ -77,7 +77,7 @@ impl CountInputs {
         }
         let readable = |ends: Ends| (ends.log_start, ends.stable_end, ends.committed_end);
         for (id, known) in &self.ends {
-            if admin.core.leader_ends(*id).await.ok().map(readable) != known.map(readable) {
+            if admin.core.routing.leader_ends(*id).await.ok().map(readable) != known.map(readable) {
                 return false;
             }
         }

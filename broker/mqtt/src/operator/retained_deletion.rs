@@ -267,7 +267,7 @@ impl MqttAdmin {
         let image = parts.core.image();
         let stored_in = parts.router.planned_route(&image, name);
         let is_closed = image.topic(stored_in).is_some_and(|topic| {
-            let access = mapping::access(topic, &parts.core.topic_config(topic));
+            let access = mapping::access(topic, &parts.core.partitions.topic_config(topic));
             matches!(access, MqttAccess::Read | MqttAccess::None)
         });
         !is_closed

@@ -143,7 +143,10 @@ impl MqttAdmin {
         let time = core.env.timeline();
         let mut counts = [0; SiteState::ALL.len()];
         for part in sessions.owners.parts() {
-            if !core.leads(sessions.store.partition_id(part.index)) {
+            if !core
+                .partitions
+                .leads(sessions.store.partition_id(part.index))
+            {
                 continue;
             }
 

@@ -73,15 +73,15 @@ struct CopyTerm<'a> {
 pub(super) async fn run(reporter: Arc<Reporter>, id: PartitionId) {
     let core = &reporter.core;
     let mut metadata = core.metadata.changes();
-    let mut led = core.led_changes();
+    let mut led = core.partitions.led_changes();
     while core.image().partition(id).is_some() {
-        if let Ok(target) = core.writable_partition(id)
+        if let Ok(target) = core.partitions.writable_partition(id)
             && !core.image().is_restoring()
         {
             let mut term = CopyTerm::new(&reporter, target);
             let Err(error) = Box::pin(term.work()).await;
             if term.check().is_ok() {
-                let partition = core.partition_name(id);
+                let partition = core.node.partition_name(id);
                 tracing::warn!(%partition, %error, "failed to copy presence events; retrying");
             }
             core.env.sleep(RETRY_PAUSE).await;
@@ -109,7 +109,7 @@ async fn read(
     mut visit: impl FnMut(&RecordView<'_>) -> ControlFlow<()>,
 ) -> Offset {
     let skipped = |error: &dyn std::fmt::Display| {
-        let partition = core.partition_name(id);
+        let partition = core.node.partition_name(id);
         tracing::error!(%partition, %from, %error, "skipped corrupt records; presence events among them are lost");
     };
 
@@ -188,7 +188,7 @@ impl<'a> CopyTerm<'a> {
         self.load().await?;
         self.find_position().await?;
         loop {
-            let Ok(reader) = self.core.reader_when_open(self.source).await else {
+            let Ok(reader) = self.core.routing.reader_when_open(self.source).await else {
                 self.pause().await?;
                 continue;
             };
@@ -219,7 +219,7 @@ impl<'a> CopyTerm<'a> {
         let mut from = self.target.ends().log_start;
         let end = self.target.ends().log_end;
         while from < end {
-            let reader = core.reader_when_open(id).await?;
+            let reader = core.routing.reader_when_open(id).await?;
             let mut next = from;
             if from < reader.ends().committed_end {
                 next = read(core, &reader, id, from, |record| self.learn(record)).await;
@@ -260,7 +260,7 @@ impl<'a> CopyTerm<'a> {
     /// taken unsynced records.
     async fn find_position(&mut self) -> Result<(), ErrorCode> {
         let end = loop {
-            if let Ok(end) = self.core.leader_end(self.source).await
+            if let Ok(end) = self.core.routing.leader_end(self.source).await
                 && self.is_applied(end).await
             {
                 break end;
@@ -447,7 +447,7 @@ impl<'a> CopyTerm<'a> {
         }
 
         // First copy every event that such a node has reported.
-        let Ok(end) = core.leader_end(self.source).await else {
+        let Ok(end) = core.routing.leader_end(self.source).await else {
             return Ok(());
         };
         while self.next < end.min(reader.ends().committed_end) {
@@ -456,7 +456,11 @@ impl<'a> CopyTerm<'a> {
 
         // Fetch the image after the copy, because a node whose events are newer than the image
         // would seem to be gone.
-        let Ok(Ok(image)) = core.env.timeout(APPLY_WAIT, core.newest_image()).await else {
+        let Ok(Ok(image)) = core
+            .env
+            .timeout(APPLY_WAIT, core.cluster_admin.newest_image())
+            .await
+        else {
             return Ok(());
         };
         if self.next < end || !self.is_applied(self.next).await {

@@ -98,15 +98,15 @@ impl Reporter {
         connections: Arc<ConnectionEvents>,
     ) -> Result<(), BrokerError> {
         let core = &self.core;
-        if core.wants_presence() && core.image().has_foreign_presence_topic() {
+        if core.config_admin.wants_presence() && core.image().has_foreign_presence_topic() {
             return Err(BrokerError::PresenceTopicTaken);
         }
         let reader = Arc::downgrade(self);
-        core.hold_compaction_for(reader);
+        core.maintenance.hold_compaction_for(reader);
         // Create the topic before the first client connects. On failure, the background task
         // retries.
         let _ = core.env.timeout(REFRESH, self.create_topic()).await;
-        let is_on = core.wants_presence() && core.image().presence_topic().is_some();
+        let is_on = core.config_admin.wants_presence() && core.image().presence_topic().is_some();
         self.is_on.store(is_on, Ordering::SeqCst);
         self.spawn(self.clone().follow(connections));
         Ok(())
@@ -155,7 +155,12 @@ impl Reporter {
         let store = &self.sessions.store;
         let owners = &self.sessions.owners;
         let index = store.partition_of(client_id.as_bytes());
-        let end = self.core.leader_end(store.partition_id(index)).await.ok()?;
+        let end = self
+            .core
+            .routing
+            .leader_end(store.partition_id(index))
+            .await
+            .ok()?;
         owners.wait_applied(index, end).await.ok()?;
         Some((
             index,
@@ -185,9 +190,13 @@ impl Reporter {
         let core = &self.core;
         let image = self.core.image();
         // A gateway's configuration must not decide this, and a restore brings its own topic.
-        let may_create =
-            image.feature_level >= FeatureLevel::V3 && !core.is_gateway() && !image.is_restoring();
-        if !may_create || !core.wants_presence() || image.topic(PRESENCE_TOPIC).is_some() {
+        let may_create = image.feature_level >= FeatureLevel::V3
+            && !core.node.is_gateway()
+            && !image.is_restoring();
+        if !may_create
+            || !core.config_admin.wants_presence()
+            || image.topic(PRESENCE_TOPIC).is_some()
+        {
             return Ok(());
         }
         let new = NewTopic {
@@ -199,7 +208,7 @@ impl Reporter {
                 .map(|(key, value)| (key.into(), value.into()))
                 .into(),
         };
-        core.ensure_topic(new).await.map(drop)
+        core.topic_admin.ensure_topic(new).await.map(drop)
     }
 
     async fn follow(self: Arc<Self>, connections: Arc<ConnectionEvents>) {
@@ -214,7 +223,7 @@ impl Reporter {
             }
 
             let image = core.image();
-            let is_wanted = core.wants_presence();
+            let is_wanted = core.config_admin.wants_presence();
             if is_wanted && image.has_foreign_presence_topic() {
                 tracing::error!(error = %BrokerError::PresenceTopicTaken, "presence is off");
             }
@@ -248,7 +257,8 @@ impl Reporter {
             let source = self.sessions.store.partition_id(target.index);
             let from = self.position(target);
             let end = self.progress(target.index).events_end?;
-            (from < end && self.core.leads(source)).then(|| image.count_offsets(source, from..end))
+            (from < end && self.core.partitions.leads(source))
+                .then(|| image.count_offsets(source, from..end))
         };
         let targets = topic.into_iter().flat_map(|topic| partitions_of(topic));
         targets.filter_map(lag).sum()

@@ -161,7 +161,7 @@ impl Publisher {
         if !payload.is_empty() || retain {
             return false;
         }
-        let config = self.core.topic_config(&destination.topic);
+        let config = self.core.partitions.topic_config(&destination.topic);
         schema.version_of_empty_message().is_some()
             && !config.cleanup.compact
             && config.mqtt_retained != MqttRetained::LastValue

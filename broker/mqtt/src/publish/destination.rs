@@ -107,7 +107,7 @@ impl Destination {
     pub(crate) fn defers_syncs(&self, core: &Core) -> bool {
         self.topic.replication_factor == 1
             && core.image().feature_level >= FeatureLevel::V5
-            && core.topic_config(&self.topic).has_auto_flush()
+            && core.partitions.topic_config(&self.topic).has_auto_flush()
     }
 
     /// Whether the Kafka topic accepts a record of this size.
@@ -167,7 +167,7 @@ impl Publisher {
         index: Option<PartitionIndex>,
         stamp: Stamp,
     ) -> Destination {
-        let batch_bytes_max = batch_bytes_max(&topic, &self.core.topic_config(&topic));
+        let batch_bytes_max = batch_bytes_max(&topic, &self.core.partitions.topic_config(&topic));
         Destination {
             check: self.check_for(topic.id),
             topic,

@@ -271,11 +271,11 @@ impl LaneRound<'_> {
         let since = TimestampMs(since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
         let offsets = if is_moved {
             publisher.router.until_committed(partition).await?;
-            let start = core.leader_arrived_since(partition, since).await;
-            let end = core.leader_end(partition).await.ok();
+            let start = core.routing.leader_arrived_since(partition, since).await;
+            let end = core.routing.leader_end(partition).await.ok();
             start.zip(end).map(|(start, end)| start..end)
         } else {
-            core.evicted_qos2(partition, since).await
+            core.routing.evicted_qos2(partition, since).await
         };
         let offsets = offsets.ok_or_else(unavailable)?;
 

@@ -87,7 +87,7 @@ impl Publisher {
         if self.core.image().feature_level < FeatureLevel::V8 {
             return None;
         }
-        let config = self.core.topic_config(&destination.topic);
+        let config = self.core.partitions.topic_config(&destination.topic);
         if config.message_timestamp_type == TimestampType::LogAppendTime {
             return None;
         }

@@ -140,7 +140,7 @@ impl Publisher {
         mqtt_topic: &str,
     ) -> Result<RoutedAccess, PublishError> {
         let id = destination.partition_id(mqtt_topic);
-        let access = self.core.queued_writer(id);
+        let access = self.core.routing.queued_writer(id);
         Ok(RoutedAccess {
             access: access.map_err(|code| self.unavailable(id, &code))?,
             routed: destination.stamp.routed.clone(),
@@ -229,7 +229,7 @@ impl Publisher {
             // The leader answers when the entry is durable. The first retained publish to a
             // partition takes long, and other items in the forwarding queue must not wait for that.
             PartitionAccess::Remote(forwarder, _) => {
-                if let Leader::Here(partition) = self.core.leader(forwarder.id()) {
+                if let Leader::Here(partition) = self.core.routing.leader(forwarder.id()) {
                     self.retained.begin(&partition).await?.cancel();
                 }
                 None

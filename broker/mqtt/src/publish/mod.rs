@@ -64,7 +64,7 @@ pub struct Publisher {
 impl Publisher {
     /// A transient failure whose reason names the partition.
     pub(crate) fn unavailable(&self, id: PartitionId, reason: &dyn Display) -> PublishError {
-        let name = self.core.partition_name(id);
+        let name = self.core.node.partition_name(id);
         PublishError::Transient(format!("partition {name}: {reason}"))
     }
 }

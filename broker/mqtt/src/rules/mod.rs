@@ -93,7 +93,7 @@ impl Rules {
         let core = &self.core;
         let current = async {
             self.security.users().catch_up().await;
-            core.newest_image().await.is_ok()
+            core.cluster_admin.newest_image().await.is_ok()
         };
         let is_current = core.env.timeout(APPLY_WAIT, Box::pin(current)).await;
         self.security.authorizer().refresh();

@@ -93,7 +93,7 @@ impl Group {
             // I-MQTT-14: the node's tail filters change under the trie's lock.
             let mut trie = trie.write();
             if trie.insert(filter, self.number, self.clone()).is_none() {
-                self.deliverer.core.add_tail_filter(filter);
+                self.deliverer.core.routing.add_tail_filter(filter);
             }
         }
         self.state.lock().is_following = true;
@@ -117,7 +117,7 @@ impl Group {
         let filter = filter_of(&self.name);
         let mut trie = trie.write();
         if trie.remove(filter, self.number).is_some() {
-            self.deliverer.core.remove_tail_filter(filter);
+            self.deliverer.core.routing.remove_tail_filter(filter);
         }
     }
 

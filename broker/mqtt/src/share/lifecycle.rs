@@ -163,6 +163,7 @@ impl Lifecycle<'_> {
             let partition = self
                 .coordinator
                 .core
+                .partitions
                 .partition(registry.store.partition_id(index))?;
             self.coordinator
                 .sessions
@@ -438,7 +439,7 @@ impl Lifecycle<'_> {
         let core = &self.coordinator.core;
         let opening = async {
             for partition in partitions {
-                let _ = core.reader_when_open(partition).await;
+                let _ = core.routing.reader_when_open(partition).await;
             }
         };
         let _ = core.env.timeout(SHARE_OPEN_WAIT, opening).await;

@@ -39,7 +39,7 @@ fn decode_hello(body: &Bytes) -> Option<Member> {
 /// its events, until the stream fails.
 pub(super) async fn run_link(members: &Members, link: &Arc<CoordinatorLink>) -> Option<()> {
     let hello = encode_hello(&members.core.me());
-    let peers = members.core.access()?.peers();
+    let peers = members.core.routing.access()?.peers();
     let stream = peers.open(link.node, Service::MQTT_SHARES, hello);
     let (sender, receiver) = stream.await.ok()?.split();
     let sending = async {

@@ -59,7 +59,7 @@ pub(crate) fn start_decoder(parts: &Arc<StartFinder>) -> Result<(), BrokerError>
     let metrics = DecoderMetrics::new(core)?;
 
     if let Some(output) = core.config.mqtt.sparkplug_metrics_topic.clone()
-        && !core.is_gateway()
+        && !core.node.is_gateway()
     {
         let decoder = Decoder {
             parts: parts.clone(),
@@ -199,7 +199,7 @@ impl DecoderTerm<'_> {
     /// Gives a source a valid cursor. Returns `None` if that must be tried again.
     async fn open(&mut self, id: PartitionId, source: &mut SourceState) -> Option<()> {
         let core = &self.decoder.parts.core;
-        let ends = core.leader_ends(id).await.ok()?;
+        let ends = core.routing.leader_ends(id).await.ok()?;
         // A power cut under `flush=os` can take records that the decoder has read.
         if source
             .cursor
@@ -260,7 +260,7 @@ impl DecoderTerm<'_> {
 
         if page.end.complete_from > cursor.complete_from && self.may_warn() {
             tracing::warn!(
-                partition = %parts.core.partition_name(id), end = %page.end.complete_from,
+                partition = %parts.core.node.partition_name(id), end = %page.end.complete_from,
                 "records are missing; Sparkplug aliases are unknown until the next births"
             );
         }

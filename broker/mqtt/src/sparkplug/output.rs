@@ -160,7 +160,7 @@ impl<'a> Output<'a> {
 
         let mut tickets = Vec::new();
         for (index, records) in batches {
-            let writer = self.core.queued_writer(PartitionId {
+            let writer = self.core.routing.queued_writer(PartitionId {
                 topic: topic.id,
                 index,
             })?;
@@ -200,7 +200,7 @@ impl<'a> Output<'a> {
         if let Some(topic) = image.topic(self.name) {
             return Ok(topic.clone());
         }
-        let created = self.core.ensure_topic(NewTopic {
+        let created = self.core.topic_admin.ensure_topic(NewTopic {
             name: self.name.to_owned(),
             partitions: 1,
             replicas: Replicas::Default,

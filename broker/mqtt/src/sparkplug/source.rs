@@ -58,7 +58,7 @@ impl SourceReader {
         let core = &deliverer.core;
         self.0.take_if(|(reader, _)| !reader.is_current());
         if self.0.is_none() {
-            let reader = core.reader(id).ok()?;
+            let reader = core.routing.reader(id).ok()?;
             let subscription = reader.subscribe(more);
             self.0 = Some((reader, Box::new(subscription)));
         }

@@ -207,7 +207,7 @@ impl StartFinder {
             let mut required = None;
             all.reserve(topic.partitions.len());
             for id in partitions_of(topic) {
-                let reader = self.core.reader(id).ok();
+                let reader = self.core.routing.reader(id).ok();
                 if !has_last_values
                     && let Some(reader) = &reader
                     && let Some(end) = self.settled_end(id, reader)
@@ -221,7 +221,7 @@ impl StartFinder {
                 let has_tail = reader
                     .as_ref()
                     .is_some_and(|reader| reader.local().is_none());
-                let is_led_here = !has_tail && self.core.leads(id);
+                let is_led_here = !has_tail && self.core.partitions.leads(id);
                 unsettled.push(Unsettled {
                     topic,
                     id,
@@ -313,7 +313,7 @@ impl StartFinder {
             return Ok(Some(self.start_in(topic, id, reader).await));
         }
 
-        if !partition.is_required && matches!(self.core.leader(id), Leader::Nobody) {
+        if !partition.is_required && matches!(self.core.routing.leader(id), Leader::Nobody) {
             let code = ErrorCode::LeaderNotAvailable;
             return Err(self.publisher.unavailable(id, &code));
         }
@@ -326,14 +326,14 @@ impl StartFinder {
     /// Returns a safe start offset for a new subscription in a partition whose leader does not
     /// answer. No record that is written from now on lies below the result.
     fn lowest_start(&self, image: &Image, id: PartitionId) -> Offset {
-        let reader = self.core.reader(id).ok();
+        let reader = self.core.routing.reader(id).ok();
         let known_end = reader.as_ref().map(|reader| reader.ends().stable_end);
         let mut start = known_end.unwrap_or(Offset::ZERO);
         if reader.is_none_or(|reader| reader.is_catching_up()) {
             tracing::warn!(
                 client_id = "",
                 reason = "unavailable",
-                partition = %self.core.partition_name(id),
+                partition = %self.core.node.partition_name(id),
                 "partition is unavailable; a new subscription may get earlier messages from it"
             );
             let last = image
@@ -371,7 +371,7 @@ impl StartFinder {
     /// Opens a reader of a partition in order to find a new subscription's start offset. Returns
     /// `None` if the partition is gone, and fails transiently if the partition has no leader.
     async fn open_reader(&self, id: PartitionId) -> Result<Option<Reader>, PublishError> {
-        match self.core.reader_when_open(id).await {
+        match self.core.routing.reader_when_open(id).await {
             // A partition whose end is unknown would be mistaken for one that is created later, and
             // be delivered from the beginning.
             Err(code @ ErrorCode::LeaderNotAvailable) => Err(self.publisher.unavailable(id, &code)),
@@ -439,7 +439,8 @@ impl StartFinder {
         // its end since.
         let passed = self.retained.passed(id);
         let is_in_sync = reader.local().is_some() && !reader.is_catching_up();
-        let may_lag = !is_in_sync || (ends.log_end > ends.committed_end && !self.core.leads(id));
+        let may_lag =
+            !is_in_sync || (ends.log_end > ends.committed_end && !self.core.partitions.leads(id));
         // Retained messages that are not known here must not be skipped in the log too.
         let may_lag = may_lag && !self.retained.is_any_silent();
         if passed <= ends.committed_end && !may_lag {
@@ -449,13 +450,13 @@ impl StartFinder {
         let mut limit = ends.log_end;
         // Without the leader, only a transaction that is known here counts.
         let mut open_from = Some(ends.stable_end).filter(|at| *at < ends.committed_end);
-        match self.core.leader_ends(id).await {
+        match self.core.routing.leader_ends(id).await {
             Ok(led) if may_lag => {
                 let end = led.committed_end.max(ends.committed_end);
                 return (end, led.stable_end.max(ends.stable_end));
             }
             Ok(led) => (limit, open_from) = (led.committed_end, Some(led.stable_end)),
-            Err(_) => *is_leader_silent = matches!(self.core.leader(id), Leader::At(_)),
+            Err(_) => *is_leader_silent = matches!(self.core.routing.leader(id), Leader::At(_)),
         }
 
         let end = ends.committed_end.max(passed.min(limit));

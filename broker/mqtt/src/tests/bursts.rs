@@ -34,6 +34,7 @@ async fn a_burst_ends_at_another_partition_and_at_its_size_limit() {
     node.mqtt()
         .connections
         .core
+        .topic_admin
         .ensure_topic(topic)
         .await
         .expect("created");

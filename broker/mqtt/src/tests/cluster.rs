@@ -105,13 +105,18 @@ impl Cluster {
             origin,
             configs: BTreeMap::new(),
         };
-        let topic = self.core(node).ensure_topic(new).await.expect("a topic");
+        let topic = self
+            .core(node)
+            .topic_admin
+            .ensure_topic(new)
+            .await
+            .expect("a topic");
         let index = PartitionIndex(0);
         let id = PartitionId {
             topic: topic.id,
             index,
         };
-        assert!(self.core(node).leads(id));
+        assert!(self.core(node).partitions.leads(id));
         id
     }
 

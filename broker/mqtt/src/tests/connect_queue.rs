@@ -103,7 +103,7 @@ async fn claims_are_bounded_and_a_slow_partition_holds_up_only_its_own_clients()
     let nodes = cluster.nodes.values().map(|node| &node.mqtt);
     let sessions = &cluster.connections(1).sessions;
     let slow = sessions.store.partition_id(PartitionIndex(0));
-    let mut leaders = nodes.filter(|mqtt| mqtt.connections.core.leads(slow));
+    let mut leaders = nodes.filter(|mqtt| mqtt.connections.core.partitions.leads(slow));
     let mqtt = leaders.next().expect("a leader");
     let partition = &mqtt.connections.sessions.owners.parts()[0];
 

@@ -114,7 +114,12 @@ async fn level_decided_after_the_topic_limit_is_still_read_from_the_overflow_top
         origin: mainstem_metadata::TopicOrigin::Mqtt,
         configs: std::collections::BTreeMap::new(),
     };
-    connections.core.ensure_topic(late).await.expect("created");
+    connections
+        .core
+        .topic_admin
+        .ensure_topic(late)
+        .await
+        .expect("created");
     put(&publisher, "late/a", "x", QoS::AtLeastOnce).await;
     assert_eq!(connections.metrics.overflow.get(), 1);
     let image = connections.core.image();

@@ -235,8 +235,8 @@ fn values(chunk: &Chunk) -> Vec<String> {
 
 /// The values of all records that a node gets for `filter`, whether they match or not.
 async fn select(core: &Arc<Core>, id: PartitionId, filter: &str) -> Vec<String> {
-    let reader = core.reader_when_open(id).await.expect("a reader");
-    let end = core.leader_end(id).await.expect("an end");
+    let reader = core.routing.reader_when_open(id).await.expect("a reader");
+    let end = core.routing.leader_end(id).await.expect("an end");
     let filters = LabelFilters::new([filter]);
     let (mut from, mut found) = (Offset::ZERO, Vec::new());
     while from < end {
@@ -322,7 +322,7 @@ async fn holder_selects_for_nodes_without_the_segment() {
             core.metadata.barrier().await.expect("current");
             assert_eq!(select(core, id, "t/778/#").await, ["778"], "at {node}");
             assert!(select(core, id, "t/+").await.len() >= TOPICS);
-            let reader = core.reader_when_open(id).await.expect("a reader");
+            let reader = core.routing.reader_when_open(id).await.expect("a reader");
             let offsets = [Offset(5), Offset(6), Offset(3000)];
             let chunk = reader.read_records(&offsets, 1 << 20).await.expect("read");
             assert_eq!(values(&chunk), ["5", "6", "3000"]);

@@ -27,7 +27,7 @@ fn partition(node: &Node, topic: &str) -> Partition {
     let id = mainstem_broker_mqtt_base::partitions_of(&topic)
         .next()
         .expect("a partition");
-    core.partition(id).expect("open")
+    core.partitions.partition(id).expect("open")
 }
 
 /// Has so many other sessions publish that the partition evicts the earlier ones.
@@ -161,7 +161,7 @@ async fn count(node: &Node, topic: &str) -> i64 {
     let topic = core.image().topic(topic).cloned().expect("the topic");
     let mut count = 0;
     for id in mainstem_broker_mqtt_base::partitions_of(&topic) {
-        let reader = core.reader_when_open(id).await.expect("open");
+        let reader = core.routing.reader_when_open(id).await.expect("open");
         count += reader.ends().committed_end.0;
     }
     count
@@ -194,7 +194,11 @@ pub(super) async fn add_partitions(node: &Node) {
         origin: TopicOrigin::Admin,
         configs: BTreeMap::new(),
     };
-    let topic = core.ensure_topic(new()).await.expect("the topic");
+    let topic = core
+        .topic_admin
+        .ensure_topic(new())
+        .await
+        .expect("the topic");
     let segment = |_| NewSegment {
         id: SegmentId(Uuid::from_bytes(core.env.random_uuid())),
         replicas: Vec::new(),
@@ -207,7 +211,7 @@ pub(super) async fn add_partitions(node: &Node) {
         add: (1..3).map(segment).collect(),
     };
     node.metadata.propose(command).await.expect("added");
-    core.ensure_topic(new()).await.expect("open");
+    core.topic_admin.ensure_topic(new()).await.expect("open");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

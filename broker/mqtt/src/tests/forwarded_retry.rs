@@ -19,7 +19,7 @@ impl Handler for MalformedOnce {
     ) -> BoxFuture<'a, Result<Bytes, mainstem_peers::Rejection>> {
         Box::pin(async move {
             let appender = Arc::downgrade(&self.0.writer.leader);
-            self.0.core.serve_appends(appender);
+            self.0.core.routing.serve_appends(appender);
             Ok(Bytes::new())
         })
     }
@@ -32,7 +32,7 @@ async fn forwarded_retry_is_stored_once_though_its_session_was_evicted() {
     let is_latest = |node| cluster.core(node).image().feature_level >= FeatureLevel::LATEST;
     until("the latest feature level", || (1..=3).all(is_latest)).await;
     let id = cluster.topic_of("t", 2, TopicOrigin::Admin).await;
-    let knows_leader = || matches!(sender.leader(id), Leader::At(_));
+    let knows_leader = || matches!(sender.routing.leader(id), Leader::At(_));
     until("the sender knows the leader", knows_leader).await;
     let qos2 = Qos2Id {
         session: [7; 16],
@@ -49,15 +49,15 @@ async fn forwarded_retry_is_stored_once_though_its_session_was_evicted() {
         ack: Ack::Durable,
     };
     // In place of the first attempt, whose batch the handler drops.
-    let partition = leader.partition(id).expect("open");
+    let partition = leader.partitions.partition(id).expect("open");
     let first = partition.append(append()).await.expect("enqueued");
     first.await.expect("stored");
     evict(&partition).await;
 
     let handler = Arc::new(MalformedOnce(cluster.connections(2).clone()));
-    let peers = leader.access().expect("a cluster").peers();
+    let peers = leader.routing.access().expect("a cluster").peers();
     peers.serve(Service::PRODUCE, handler);
-    let writer = sender.queued_writer(id).expect("a queue");
+    let writer = sender.routing.queued_writer(id).expect("a queue");
     let ticket = writer.append(append()).await.expect("enqueued");
     assert!(ticket.await.expect("stored").duplicate);
 }

@@ -212,7 +212,7 @@ async fn inbound_qos_2_is_stored_once_over_repeat_takeover_and_crash() {
         let id = mainstem_broker_mqtt_base::partitions_of(&topic)
             .next()
             .expect("a partition");
-        core.partition(id).expect("open")
+        core.partitions.partition(id).expect("open")
     };
     assert_eq!(partition.ends().committed_end.0, 2);
 }

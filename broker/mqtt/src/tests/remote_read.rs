@@ -27,7 +27,7 @@ pub(super) async fn move_leadership(cluster: &Cluster, id: PartitionId, from: i3
     let leader = async {
         loop {
             let mut others = cluster.nodes.iter().filter(|(node, _)| **node != from);
-            if let Some((node, _)) = others.find(|(_, running)| running.core.leads(id)) {
+            if let Some((node, _)) = others.find(|(_, running)| running.core.partitions.leads(id)) {
                 return *node;
             }
             Env::real().sleep(Duration::from_millis(10)).await;

@@ -30,7 +30,12 @@ async fn send(node: &Node, topic: &str, payload: &str) {
 fn stored_end(device: &Session) -> Offset {
     let store = &device.connections.sessions.store;
     let id = store.partition_id(store.partition_of(b"device"));
-    let partition = device.connections.core.partition(id).expect("open");
+    let partition = device
+        .connections
+        .core
+        .partitions
+        .partition(id)
+        .expect("open");
     partition.ends().log_end
 }
 

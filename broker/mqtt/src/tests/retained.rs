@@ -127,7 +127,7 @@ async fn clearing_makes_room_although_the_task_of_an_acknowledged_message_is_lat
         topic: connections.core.image().topic("t").expect("created").id,
         index: PartitionIndex(0),
     };
-    let partition = connections.core.led(id).expect("led");
+    let partition = connections.core.partitions.led(id).expect("led");
     let admitted = index.admit(&mut first, "p", true).await.expect("admitted");
     let mut candidate = admitted.expect("retained");
     candidate.allow_early_ack(&first);
@@ -316,7 +316,7 @@ async fn topic_of_an_undecided_level_waits_for_no_other_key_and_no_other_route()
         configs: BTreeMap::new(),
     };
     let core = &node.mqtt().connections.core;
-    core.ensure_topic(new).await.expect("created");
+    core.topic_admin.ensure_topic(new).await.expect("created");
     // By the murmur2 hash, the key `f` belongs to partition 0, and `a` to partition 1.
     let id = lose_leader(&node, "t", 0);
     for (filter, waits) in [("t/a", false), ("t/f", true), ("t/#", true)] {

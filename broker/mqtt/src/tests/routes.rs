@@ -254,7 +254,7 @@ async fn node_that_has_missed_a_change_learns_so_from_the_leader() {
     let is_latest = |node| cluster.core(node).image().feature_level >= FeatureLevel::LATEST;
     until("the latest feature level", || is_latest(1) && is_latest(2)).await;
     let id = cluster.topic_of("r", 2, TopicOrigin::Admin).await;
-    let knows_leader = || matches!(reader.leader(id), Leader::At(_));
+    let knows_leader = || matches!(reader.routing.leader(id), Leader::At(_));
     until("the reader knows the leader", knows_leader).await;
     let before = reader.image().version;
     let change = addition(id.topic);

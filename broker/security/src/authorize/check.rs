@@ -202,7 +202,7 @@ impl Authorizer {
     fn rejects_by_default(&self, level: &str) -> bool {
         let image = self.0.core.image();
         image.topic(level).is_some_and(|topic| {
-            mapping::rejects_by_default(&image, topic, &self.0.core.topic_config(topic))
+            mapping::rejects_by_default(&image, topic, &self.0.core.partitions.topic_config(topic))
         })
     }
 
@@ -210,6 +210,9 @@ impl Authorizer {
     fn access(&self, name: &str) -> Option<MqttAccess> {
         let image = self.0.core.image();
         let topic = image.topic(name)?;
-        Some(mapping::access(topic, &self.0.core.topic_config(topic)))
+        Some(mapping::access(
+            topic,
+            &self.0.core.partitions.topic_config(topic),
+        ))
     }
 }

@@ -280,7 +280,7 @@ impl Authorizer {
         }
         let _turn = self.0.refreshing.lock();
         let next = state.load().advance(core.image(), |topic| {
-            mapping::access(topic, &core.topic_config(topic))
+            mapping::access(topic, &core.partitions.topic_config(topic))
         });
         let version = next.version;
         state.store(Arc::new(next));

@@ -347,7 +347,7 @@ impl Users {
                 this.store_import(permit, &caller, &checked.ok_or_else(stopping)??)
                     .await
             };
-            self.0.core.to_the_end("import users", importing).await
+            self.0.core.node.to_the_end("import users", importing).await
         })
     }
 
@@ -392,7 +392,7 @@ impl Users {
             this.0.audit.changed(&caller, operation, &resource);
             Ok(())
         };
-        self.0.core.to_the_end("change user", changing).await
+        self.0.core.node.to_the_end("change user", changing).await
     }
 
     /// Checks that every node can verify the hash of `user`.

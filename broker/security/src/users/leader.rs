@@ -69,7 +69,7 @@ pub(super) fn write_bytes((name, value): &(String, Option<Bytes>)) -> usize {
 pub(crate) fn stand_by(core: &Arc<Core>) {
     let node = core.clone();
     let standing_by = async move {
-        let mut changes = node.led_changes();
+        let mut changes = node.partitions.led_changes();
         while !leads_users(&node) {
             changes.changed().await.ok()?;
         }
@@ -78,7 +78,7 @@ pub(crate) fn stand_by(core: &Arc<Core>) {
         local.start_following(&node, &topic);
         Some(Writer::start(&node, &topic, &local))
     };
-    if core.access().is_some() {
+    if core.routing.access().is_some() {
         let stop = core.stop.clone();
         core.spawn("stand by for users", async move {
             stop.run_until_cancelled(standing_by).await;
@@ -90,7 +90,7 @@ fn leads_users(core: &Core) -> bool {
     let image = core.image();
     image.topic(USERS_TOPIC).is_some_and(|topic| {
         topic.internal
-            && core.leads(PartitionId {
+            && core.partitions.leads(PartitionId {
                 topic: topic.id,
                 index: PARTITION,
             })
@@ -214,8 +214,8 @@ impl WriterTask {
     /// committed.
     fn writable_end(&self) -> Result<Offset, WriteError> {
         let id = self.topic.partition_id(PARTITION);
-        let (in_sync, needed) = self.core.in_sync(id);
-        match self.core.writable_partition(id) {
+        let (in_sync, needed) = self.core.partitions.in_sync(id);
+        match self.core.partitions.writable_partition(id) {
             Ok(partition) if in_sync >= needed => Ok(partition.ends().log_end.max(self.written)),
             _ => Err(WriteError::NotWritten),
         }

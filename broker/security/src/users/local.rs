@@ -116,7 +116,7 @@ impl LocalCopy {
     /// Waits, without a limit, until every change that has been acknowledged by now is applied.
     pub(super) async fn catch_up(&self, core: &Core, id: PartitionId) {
         loop {
-            match core.leader_end(id).await {
+            match core.routing.leader_end(id).await {
                 Ok(end) => return self.reach(end.max(sealed_end(core, id))).await,
                 Err(_) => core.env.sleep(RETRY_PAUSE).await,
             }

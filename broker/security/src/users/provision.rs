@@ -196,7 +196,7 @@ impl Users {
                 Ok(outcome)
             };
 
-            core.to_the_end("provision users", storing).await
+            core.node.to_the_end("provision users", storing).await
         })
     }
 

@@ -207,7 +207,12 @@ impl Store {
             // The check follows the reading of `seen`, so the request conflicts with every change
             // after a takeover. Otherwise a paused run could bring back a removed user.
             if let Some(run) = restore_run
-                && !self.core.newest_image().await?.is_restoring_in(run)
+                && !self
+                    .core
+                    .cluster_admin
+                    .newest_image()
+                    .await?
+                    .is_restoring_in(run)
             {
                 let message = "another operator has taken this restore over";
                 return Err(AdminError::new(ErrorCode::InvalidRequest, message));
@@ -248,7 +253,10 @@ impl Store {
     }
 
     async fn send(&self, request: &Request) -> Result<Response, WriteError> {
-        let (leader, access) = match (self.core.leader(self.partition), self.core.access()) {
+        let (leader, access) = match (
+            self.core.routing.leader(self.partition),
+            self.core.routing.access(),
+        ) {
             (Leader::Here(_), _) => return self.writer.write(request.clone()).await,
             (Leader::At(leader), Some(access)) => (leader, access),
             _ => return Err(WriteError::NotWritten),

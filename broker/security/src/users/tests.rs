@@ -250,7 +250,8 @@ async fn another_copy_loads_the_same_users_ids_and_false_salts() {
         topic,
         index: PARTITION,
     };
-    core.roll(partition, node::active(&core, partition))
+    core.partitions
+        .roll(partition, node::active(&core, partition))
         .await
         .expect("rolled");
     users.remove(&caller, "0008").await.expect("removed");

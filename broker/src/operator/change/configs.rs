@@ -203,7 +203,7 @@ impl Operator {
     /// [`Error::Denied`], or [`Error::Invalid`] for a bad id.
     pub async fn group_configs(&self, caller: &Caller, id: &str) -> Result<Vec<Config>, Error> {
         self.authorize(caller, Operation::DescribeConfigs, Resource::Group(id))?;
-        self.core().newest_image().await?;
+        self.core().cluster_admin.newest_image().await?;
         let entries = self.config_entries(&ConfigResource::Group(id.to_owned()))?;
         Ok(entries.into_iter().map(config).collect())
     }
@@ -341,7 +341,7 @@ impl Operator {
         let own = self.own_resource();
         let described = if is_default { &own } else { resource };
         let permit = UNCHECKED.configs(op::DescribeConfigs, described)?;
-        let mut entries = self.core().describe_configs(permit, None)?;
+        let mut entries = self.core().config_admin.describe_configs(permit, None)?;
         if let ConfigResource::Topic(name) = resource
             && let Some(topic) = self.core().image().topic(name)
         {
@@ -370,7 +370,7 @@ impl Operator {
 
         // The warnings compare against the current values, which another node may have just
         // changed.
-        self.core().newest_image().await?;
+        self.core().cluster_admin.newest_image().await?;
         let before = self.config_entries(&resource)?;
         let warnings = before
             .iter()
@@ -405,7 +405,10 @@ impl Operator {
         let permit = UNCHECKED
             .configs(op::AlterConfigs, &resource)
             .map_err(TopicError::from)?;
-        self.core().alter_configs(permit, ops, dry_run).await?;
+        self.core()
+            .config_admin
+            .alter_configs(permit, ops, dry_run)
+            .await?;
 
         let mut after = self.config_entries(&resource)?;
         after.retain(|entry| values.contains_key(&entry.name));

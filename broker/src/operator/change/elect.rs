@@ -19,7 +19,7 @@ impl Operator {
     pub async fn elect(&self, caller: &Caller, elect: Elect) -> Result<Elected, Error> {
         self.authorize(caller, Operation::Alter, Resource::Cluster)?;
         let core = self.core();
-        let image = core.newest_image().await?;
+        let image = core.cluster_admin.newest_image().await?;
 
         let mut ids = Vec::new();
         if let Some(name) = &elect.topic {
@@ -41,7 +41,7 @@ impl Operator {
         // The audit event comes first, because an interrupted election may still take effect.
         self.audit(caller, operation, Resource::Cluster);
         let give_up = core.env.sleep(ELECTION_WAIT);
-        let outcomes = Box::pin(core.elect_leaders(election, &ids, give_up)).await?;
+        let outcomes = Box::pin(core.cluster_admin.elect_leaders(election, &ids, give_up)).await?;
 
         let mut elected = 0;
         let mut failures = Vec::new();
@@ -54,7 +54,7 @@ impl Operator {
                         self.allows(caller, Operation::Describe, Resource::Topic(&topic.name))
                     });
                     failures.push(if is_visible {
-                        format!("{}: {}", core.partition_name(id), error.message)
+                        format!("{}: {}", core.node.partition_name(id), error.message)
                     } else {
                         format!("(hidden): {}", error.code.text())
                     });

@@ -159,7 +159,7 @@ impl Operator {
     pub async fn reassign(&self, caller: &Caller, reassign: Reassign) -> Result<Reassigned, Error> {
         let name = &reassign.name;
         self.authorize(caller, Operation::Alter, Resource::Cluster)?;
-        let image = Box::pin(self.core().newest_image()).await?;
+        let image = Box::pin(self.core().cluster_admin.newest_image()).await?;
         let topic = self.find_topic(caller, Operation::Describe, name).await?;
         let partitions = plan(&image, &topic, &reassign)?;
 
@@ -176,7 +176,7 @@ impl Operator {
             };
             let targets = partitions.iter().map(target).collect();
 
-            let outcomes = self.core().reassign(targets).await?;
+            let outcomes = self.core().cluster_admin.reassign(targets).await?;
             let accepted = outcomes.iter().flatten().count();
             if accepted > 0 {
                 self.audit(caller, "reassign", Resource::Topic(name));

@@ -94,7 +94,7 @@ impl Operator {
 
     async fn plan_trims(&self, topic: &Topic, delete: &DeleteRecords) -> Result<Vec<Trim>, Error> {
         let name = &topic.name;
-        let config = self.core().topic_config(topic);
+        let config = self.core().partitions.topic_config(topic);
         if topic.internal {
             let text = format!("cannot delete records of internal topic '{name}'");
             return Err(Error::Invalid(text));
@@ -162,7 +162,9 @@ impl Operator {
     pub(super) async fn trim_led(&self, id: PartitionId, before: Offset) -> Result<(), TopicError> {
         let permit = UNCHECKED.topic(op::Delete, TopicRef::Id(id.topic))?;
         let core = self.core();
-        core.delete_records((permit, id.index), before).await?;
+        core.fetch_path
+            .delete_records(permit, id.index, before)
+            .await?;
         Ok(())
     }
 }

@@ -85,7 +85,7 @@ async fn search(core: &Core, led: &Partition, from: Offset, isolation: Isolation
             at_least_one_batch: true,
             end,
         };
-        match Box::pin(core.read_replica_isolated(led, read, isolation)).await {
+        match Box::pin(core.routing.read_replica_isolated(led, read, isolation)).await {
             // A read that does not advance has found no batch below the end.
             Ok(chunk) if chunk.next <= offset => offset = end,
             Ok(chunk) => {
@@ -114,7 +114,7 @@ async fn search(core: &Core, led: &Partition, from: Offset, isolation: Isolation
 
 impl FirstUnread {
     pub(super) async fn find(&self, core: &Core, position: ReadPosition) -> Unread {
-        let Ok(led) = core.led(position.0) else {
+        let Ok(led) = core.partitions.led(position.0) else {
             return Unread::default();
         };
         let ends = led.ends();
@@ -152,7 +152,7 @@ impl FirstUnread {
         if let Some(known) = self.bookmarks.lock().get_mut(&position) {
             known.used_at = now;
             let is_valid =
-                now < known.read_at + REREAD_INTERVAL || core.needs_store(id, known.offset);
+                now < known.read_at + REREAD_INTERVAL || core.tiering.needs_store(id, known.offset);
             if known.timestamp.is_some() && is_valid {
                 return *known;
             }

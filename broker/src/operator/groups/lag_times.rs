@@ -143,7 +143,7 @@ impl Operator {
     ) -> Vec<(ReadPosition, Unread)> {
         let core = self.core();
         // A slow object store must not use up the time of the local searches.
-        positions.sort_by_cached_key(|(id, offset)| core.needs_store(*id, *offset));
+        positions.sort_by_cached_key(|(id, offset)| core.tiering.needs_store(*id, *offset));
         let searches = stream::iter(positions).map(|position| async move {
             (position, self.0.first_unread.find(core, position).await)
         });

@@ -112,6 +112,7 @@ pub(super) struct Scan {
 async fn open(core: &Arc<Core>, scan: &Scan, end: Offset) -> Result<Reader, ScanError> {
     loop {
         let reader = core
+            .routing
             .reader_when_open(scan.viewer.id)
             .await
             .map_err(ScanError::Open)?;

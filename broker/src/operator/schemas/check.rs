@@ -140,6 +140,7 @@ impl Operator {
 
         let present = self
             .core()
+            .cluster_admin
             .newest_image()
             .await?
             .schemas

@@ -69,7 +69,7 @@ impl Operator {
         asked: DeclareSchema,
     ) -> Result<SchemaDeclared, Error> {
         self.check_super_user(caller)?;
-        let image = self.core().newest_image().await?;
+        let image = self.core().cluster_admin.newest_image().await?;
         let topic = image.topic(&asked.topic);
         topic.map_or(Ok(()), |topic| check_may_have_schema(&image, topic))?;
 

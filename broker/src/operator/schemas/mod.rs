@@ -113,7 +113,7 @@ impl Operator {
     /// # Errors
     /// [`Error::Unavailable`] if the metadata has no leader.
     pub async fn schemas(&self, caller: &Caller) -> Result<Vec<SchemaInfo>, Error> {
-        let image = self.core().newest_image().await?;
+        let image = self.core().cluster_admin.newest_image().await?;
         let visible = image.schemas.iter().filter_map(|(id, schema)| {
             let topic = image.topic_by_id(*id)?;
             self.allows(
@@ -136,7 +136,7 @@ impl Operator {
         let topic = self
             .find_topic(caller, Operation::DescribeConfigs, name)
             .await?;
-        let image = self.core().newest_image().await?;
+        let image = self.core().cluster_admin.newest_image().await?;
         let schema = image
             .schemas
             .get(&topic.id)
@@ -155,7 +155,7 @@ impl Operator {
         let topic = self
             .find_topic(caller, Operation::AlterConfigs, name)
             .await?;
-        let image = self.core().newest_image().await?;
+        let image = self.core().cluster_admin.newest_image().await?;
         check_may_have_schema(&image, &topic)?;
         if set.register && set.source.files.is_empty() {
             return Err(Error::Invalid("only a file can be registered".to_owned()));
@@ -266,7 +266,7 @@ impl Operator {
         let topic = self
             .find_topic(caller, Operation::AlterConfigs, name)
             .await?;
-        let image = self.core().newest_image().await?;
+        let image = self.core().cluster_admin.newest_image().await?;
         let present = image
             .schemas
             .get(&topic.id)
@@ -284,7 +284,7 @@ impl Operator {
             origin: TopicOrigin::DeadLetters,
             configs: choices::for_mqtt(&self.core().config.mqtt, image),
         };
-        self.core().ensure_topic(new).await?;
+        self.core().topic_admin.ensure_topic(new).await?;
         Ok(())
     }
 

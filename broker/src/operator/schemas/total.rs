@@ -50,7 +50,7 @@ impl Operator {
         sizes.in_flight.retain(|growth| growth.strong_count() > 0);
         let in_flight = sizes.in_flight.iter().filter_map(Weak::upgrade);
         let mut total_bytes = new_bytes + in_flight.map(|growth| *growth).sum::<usize>();
-        let image = self.core().newest_image().await?;
+        let image = self.core().cluster_admin.newest_image().await?;
         sizes.stored.retain(|(id, revision), _| {
             image
                 .schemas

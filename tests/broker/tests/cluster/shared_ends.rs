@@ -57,7 +57,7 @@ async fn end(broker: &Broker, index: i32) -> Option<Offset> {
         topic: broker.image().topic("t").expect("created").id,
         index: PartitionIndex(index),
     };
-    broker.core().leader_end(id).await.ok()
+    broker.core().routing.leader_end(id).await.ok()
 }
 
 async fn produce(cluster: &Cluster, index: i32) {

@@ -31,7 +31,7 @@ fn reader_in_the_broker_is_not_told_that_a_record_of_the_successor_does_not_exis
         };
 
         let stale = cluster.nodes.remove(&leader).expect("known");
-        let reader = stale.broker.core().reader(id).expect("open");
+        let reader = stale.broker.core().routing.reader(id).expect("open");
         let above_end = reader.read(read_from(2)).await;
         assert!(
             matches!(above_end, Err(ReadError::OutOfRange { .. })),
@@ -45,7 +45,7 @@ fn reader_in_the_broker_is_not_told_that_a_record_of_the_successor_does_not_exis
         }
         stale.process.resume();
 
-        assert!(stale.broker.core().leads(id));
+        assert!(stale.broker.core().partitions.leads(id));
         let unknown = reader.read(read_from(2)).await;
         assert!(
             matches!(unknown, Err(ReadError::NotHeld { .. })),

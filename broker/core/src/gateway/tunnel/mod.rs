@@ -78,7 +78,7 @@ struct TunnelServer {
 
 impl Gateway {
     /// Accepts the channels of gateways from now on.
-    pub(crate) fn serve_tunnels(&self, has_security: bool, accept: Acceptor) {
+    pub fn serve_tunnels(&self, has_security: bool, accept: Acceptor) {
         let server = TunnelServer {
             has_security,
             stop: self.node.stop.clone(),

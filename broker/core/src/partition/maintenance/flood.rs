@@ -78,19 +78,23 @@ pub(super) fn start(maintenance: &Arc<Maintenance>) {
     node.spawn("held topics", report_holds(maintenance.clone()));
 }
 
-/// Describes each topic whose publishers wait because of this node's disk, with the remedy.
-pub(crate) fn describe_holds(maintenance: &Maintenance) -> Vec<String> {
-    let held = maintenance.floods.own.borrow().clone();
-    let names = names_of(&maintenance.node.image(), &held);
+// === impl Maintenance ===
 
-    let describe = |name: &String| {
-        format!(
-            "the publishers of topic {name} wait, because it exceeds the disk share and the disk \
-             is nearly full; limit it with `{}`",
-            limiting_command(name)
-        )
-    };
-    names.iter().map(describe).collect()
+impl Maintenance {
+    /// Describes each topic whose publishers wait because of this node's disk, with the remedy.
+    pub fn describe_held_topics(&self) -> Vec<String> {
+        let held = self.floods.own.borrow().clone();
+        let names = names_of(&self.node.image(), &held);
+
+        let describe = |name: &String| {
+            format!(
+                "the publishers of topic {name} wait, because it exceeds the disk share and the \
+                 disk is nearly full; limit it with `{}`",
+                limiting_command(name)
+            )
+        };
+        names.iter().map(describe).collect()
+    }
 }
 
 fn limiting_command(topic: &str) -> String {

@@ -52,7 +52,7 @@ const SHARE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const SCARCE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Rolls, deletes and compacts the segments of the partitions that this node leads.
-pub(crate) struct Maintenance {
+pub struct Maintenance {
     node: Arc<LocalNode>,
     partitions: Arc<Partitions>,
     tiering: Arc<Tiering>,
@@ -133,7 +133,7 @@ impl Maintenance {
 
     /// Keeps compaction away from the records that `reader` has not read yet. Only the first call
     /// has an effect.
-    pub(crate) fn hold_compaction_for(&self, reader: Weak<dyn LocalReader>) {
+    pub fn hold_compaction_for(&self, reader: Weak<dyn LocalReader>) {
         self.compaction_hold.serve(reader);
     }
 

@@ -37,7 +37,7 @@ async fn put(partition: &Partition, key: &str, value: Option<&str>, timestamp: i
 
 async fn roll(core: &Core, id: PartitionId) {
     let segment = active(core, id);
-    core.roll(id, segment).await.expect("rolled");
+    core.partitions.roll(id, segment).await.expect("rolled");
 }
 
 async fn configure(core: &Core, id: PartitionId, configs: &[(&str, &str)]) {
@@ -159,7 +159,7 @@ async fn an_internal_topic_shrinks_to_its_live_state_and_keeps_its_configs_and_t
         .await
         .expect("created");
     let id = topic.partition_id(PartitionIndex(0));
-    let partition = core.partition(id).expect("open");
+    let partition = core.partitions.partition(id).expect("open");
     let configs = || core.image().topic(SESSIONS).expect("known").configs.clone();
     let created_with = configs();
 
@@ -358,7 +358,7 @@ async fn a_short_default_for_tombstones_drops_none_of_an_internal_topic() {
         .await
         .expect("created");
     let id = topic.partition_id(PartitionIndex(0));
-    let partition = core.partition(id).expect("open");
+    let partition = core.partitions.partition(id).expect("open");
 
     // The first compaction dates the tombstone, and the second may drop it.
     put(&partition, "ended", None, 5).await;
@@ -376,7 +376,7 @@ async fn a_short_default_for_tombstones_drops_none_of_an_internal_topic() {
     let retention_ms = |id: PartitionId| {
         let image = core.image();
         let topic = image.topic_by_id(id.topic).expect("known");
-        core.topic_config(topic).delete_retention_ms
+        core.partitions.topic_config(topic).delete_retention_ms
     };
     assert_eq!([retention_ms(id), retention_ms(user_id)], [7_200_000, 0]);
 }
@@ -386,8 +386,10 @@ async fn segments_are_rolled_by_age_less_a_jitter_and_in_time_for_compaction() {
     let (core, id, partition) = start().await;
     put(&partition, "k", Some("x"), 5).await;
     let segment = partition.segments().pop().expect("a segment");
-    let mut config =
-        (*core.topic_config(core.image().topic_by_id(id.topic).expect("known"))).clone();
+    let mut config = (*core
+        .partitions
+        .topic_config(core.image().topic_by_id(id.topic).expect("known")))
+    .clone();
     config.segment_ms = 10_000;
     assert_eq!(age_max_ms(&config, &segment), 10_000);
     config.segment_jitter_ms = 3000;
@@ -430,7 +432,7 @@ async fn compacted_internal_topic_replays_each_key_once() {
         }
         roll(&core, id).await;
     }
-    let partition = core.partition(id).expect("open");
+    let partition = core.partitions.partition(id).expect("open");
     let before = partition.size_bytes();
     let started = core.env.now();
     assert!(cleaner(&core).round().await);

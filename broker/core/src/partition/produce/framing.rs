@@ -251,7 +251,7 @@ impl Framing {
 
 impl ProducePath {
     /// Returns the rule for a topic's records, or `None` if the topic is not framed.
-    pub(crate) fn framing(&self, topic: TopicId) -> Option<Framing> {
+    pub fn framing(&self, topic: TopicId) -> Option<Framing> {
         let image = self.node.image();
         image.schemas.get(&topic).filter(|schema| schema.frame)?;
         Some(Framing {

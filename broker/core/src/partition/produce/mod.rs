@@ -51,7 +51,7 @@ pub use transactional::Verified;
 const INLINE_BYTES_MAX: usize = TURN_BYTES;
 
 /// Validates and appends the batches of Kafka producers, and assigns producer ids.
-pub(crate) struct ProducePath {
+pub struct ProducePath {
     node: Arc<LocalNode>,
     partitions: Arc<Partitions>,
     /// The producer ids that this node may assign.
@@ -285,7 +285,7 @@ impl ProducePath {
     /// cache keeps appended batches.
     ///
     /// A transactional batch needs `verified`.
-    pub(crate) async fn produce(
+    pub async fn produce(
         self: &Arc<Self>,
         verified: Option<&Verified>,
         topic: Permit<op::Write, TopicRef<'_>>,
@@ -464,7 +464,7 @@ impl ProducePath {
     ///
     /// Returns the batch unchanged, except that a wrong max timestamp is corrected, because
     /// look-ups and retention rely on that field.
-    pub(crate) async fn checked_batch(
+    pub async fn checked_batch(
         &self,
         batch: Bytes,
         config: &TopicConfig,

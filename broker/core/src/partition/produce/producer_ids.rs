@@ -20,7 +20,7 @@ pub(super) struct ProducerIds {
 
 impl ProducePath {
     /// Allocates a producer id that has never been used in the cluster.
-    pub(crate) async fn new_producer_id(&self) -> Result<ProducerId, ErrorCode> {
+    pub async fn new_producer_id(&self) -> Result<ProducerId, ErrorCode> {
         let mut ids = self.producer_ids.lock().await;
         if ids.next >= ids.end || ids.next < self.node.image().tier.first_producer_id {
             let command = Command::AllocateProducerIds {
@@ -49,7 +49,7 @@ impl ProducePath {
     }
 
     /// Serves `InitProducerId` for an idempotent producer, which always gets a new id, as in Kafka.
-    pub(crate) async fn init_producer_id(&self) -> Result<(ProducerId, ProducerEpoch), ErrorCode> {
+    pub async fn init_producer_id(&self) -> Result<(ProducerId, ProducerEpoch), ErrorCode> {
         Ok((self.new_producer_id().await?, ProducerEpoch(0)))
     }
 }

@@ -7,7 +7,7 @@ use mainstem_record::{
     validate,
 };
 
-use crate::{core::tests::start, error_code::ErrorCode};
+use crate::{Core, ProduceError, core::tests::start, error_code::ErrorCode};
 
 fn batch(codec: Codec, now: i64, key: Option<&[u8]>) -> BytesMut {
     let options = BatchOptions {
@@ -34,6 +34,16 @@ fn with_body(batch: &[u8], body: &[u8]) -> BytesMut {
     changed
 }
 
+/// Validates a batch, and returns it as it would be stored.
+async fn checked_batch(
+    core: &Core,
+    batch: Bytes,
+    config: &TopicConfig,
+) -> Result<Bytes, ProduceError> {
+    let (batch, _) = core.produce_path.checked_batch(batch, config).await?;
+    Ok(batch)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compressed_batch_that_nobody_could_read_is_refused() {
     let (core, ..) = start().await;
@@ -41,15 +51,14 @@ async fn compressed_batch_that_nobody_could_read_is_refused() {
     let now = core.env.wall_ms();
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
         let good = batch(codec, now, None);
-        let stored = core.checked_batch(good.clone().freeze(), &config).await;
+        let stored = checked_batch(&core, good.clone().freeze(), &config).await;
         assert_eq!(
             stored,
             Ok(good.clone().freeze()),
             "{codec:?} is stored as it was sent"
         );
         let bad = with_body(&good, b"garbage").freeze();
-        let rejected = core
-            .checked_batch(bad, &config)
+        let rejected = checked_batch(&core, bad, &config)
             .await
             .map_err(|error| error.code);
         assert_eq!(rejected, Err(ErrorCode::InvalidRecord), "{codec:?}");
@@ -64,7 +73,7 @@ async fn decompression_bomb_is_refused_by_the_configured_limit() {
     let bomb = compress(Codec::Zstd, &vec![0; limit + 1]).expect("compressed");
     assert!(bomb.len() < 1 << 20, "a bomb is small");
     let bomb = with_body(&good, &bomb).freeze();
-    let rejected = core.checked_batch(bomb, &TopicConfig::default()).await;
+    let rejected = checked_batch(&core, bomb, &TopicConfig::default()).await;
     assert_eq!(
         rejected.map_err(|error| error.code),
         Err(ErrorCode::InvalidRecord)
@@ -77,8 +86,7 @@ async fn wrong_max_timestamp_of_the_header_is_corrected() {
     let now = core.env.wall_ms();
     let mut lying = batch(Codec::None, now, None);
     stamp_max_timestamp(&mut lying, TimestampMs(now));
-    let stored: Bytes = core
-        .checked_batch(lying.freeze(), &TopicConfig::default())
+    let stored: Bytes = checked_batch(&core, lying.freeze(), &TopicConfig::default())
         .await
         .expect("accepted");
     let header = validate(&stored).expect("a right checksum");
@@ -97,7 +105,7 @@ async fn timestamps_of_records_count_not_what_the_header_says() {
     for wrong in [now + 3_600_000, now - 3_600_000] {
         let mut lying = batch(Codec::None, wrong, None);
         stamp_max_timestamp(&mut lying, TimestampMs(now));
-        let rejected = core.checked_batch(lying.freeze(), &config).await;
+        let rejected = checked_batch(&core, lying.freeze(), &config).await;
         assert_eq!(
             rejected.map_err(|error| error.code),
             Err(ErrorCode::InvalidTimestamp)
@@ -119,14 +127,13 @@ async fn compacted_topic_takes_no_record_without_a_key() {
     let now = core.env.wall_ms();
     for codec in Codec::ALL {
         let keyless = batch(codec, now, None).freeze();
-        let rejected = core
-            .checked_batch(keyless, &config)
+        let rejected = checked_batch(&core, keyless, &config)
             .await
             .map_err(|error| error.code);
         assert_eq!(rejected, Err(ErrorCode::InvalidRecord), "{codec:?}");
         let keyed = batch(codec, now, Some(b"k")).freeze();
         assert!(
-            core.checked_batch(keyed, &config).await.is_ok(),
+            checked_batch(&core, keyed, &config).await.is_ok(),
             "{codec:?}"
         );
     }
@@ -153,8 +160,7 @@ async fn records_of_a_large_batch_are_blamed_up_to_the_limit() {
         builder.push_record(0, now, key, Some(&[0; 100]), []);
     }
     let batch = builder.finish().expect("a batch").freeze();
-    let error = core
-        .checked_batch(batch, &config)
+    let error = checked_batch(&core, batch, &config)
         .await
         .expect_err("no keys");
     let blamed = error.record_errors.iter().map(|(index, _)| *index);

@@ -40,7 +40,7 @@ impl ProducePath {
     /// Starts verifying that `targets` are in the transaction. Returns the state of all partitions,
     /// and the partitions that have no record of the transaction yet. The coordinator must confirm
     /// the latter.
-    pub(crate) async fn begin_verification(
+    pub async fn begin_verification(
         &self,
         transaction: TransactionRef<'_>,
         targets: &[(TopicRef<'_>, PartitionIndex)],

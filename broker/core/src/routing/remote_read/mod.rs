@@ -46,7 +46,7 @@ impl Routing {
 
     /// Like [`Self::read_replica`], at an isolation level. `read_committed` behaves like
     /// [`Partition::read_committed`].
-    pub(crate) async fn read_replica_isolated(
+    pub async fn read_replica_isolated(
         &self,
         here: &Partition,
         read: Read,

@@ -354,7 +354,11 @@ impl Restore {
             offset_floor: self.gap.map(OffsetGap::floor),
             has_sparkplug_metrics: topic.details.has_sparkplug_metrics,
         };
-        let created = self.core.restore_topic(restored, histories.clone()).await?;
+        let created = self
+            .core
+            .topic_admin
+            .restore_topic(restored, histories.clone())
+            .await?;
         self.withdraw_unused(&created, &histories).await;
 
         if image.feature_level >= FeatureLevel::V5 {

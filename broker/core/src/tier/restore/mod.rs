@@ -114,7 +114,7 @@ pub fn start_restore(
     offset_gap: Option<u64>,
 ) -> Result<RestoreStatus, TopicError> {
     let gap = OffsetGap::checked(offset_gap, &core.image())?;
-    let Some(tier) = core.tier() else {
+    let Some(tier) = core.tiering.tier() else {
         let message = "remote.log.storage.system.enable is false at this node";
         return Err(TopicError::new(ErrorCode::InvalidRequest, message));
     };
@@ -147,7 +147,7 @@ pub fn start_restore(
 
 /// The status of the latest restore since this node started.
 pub fn restore_status(core: &Core) -> Option<RestoreStatus> {
-    core.tier()?.restore.0.lock().clone()
+    core.tiering.tier()?.restore.0.lock().clone()
 }
 
 // === impl Restore ===

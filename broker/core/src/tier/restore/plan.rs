@@ -310,7 +310,10 @@ impl Restore {
             .filter(|topic| limits::is_counted(&topic.description.name, false));
         match counted.map(|topic| topic.partitions.len()).sum() {
             0 => Ok(()),
-            added => Ok(self.core.check_cluster_partitions(image, added)?),
+            added => Ok(self
+                .core
+                .topic_admin
+                .check_cluster_partitions(image, added)?),
         }
     }
 }

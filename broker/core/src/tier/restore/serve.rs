@@ -32,7 +32,7 @@ impl Restore {
 
         for id in partitions {
             let led = async {
-                while self.core.leader_ends(id).await.is_err() {
+                while self.core.routing.leader_ends(id).await.is_err() {
                     self.core.env.sleep(LEADER_PAUSE).await;
                 }
             };

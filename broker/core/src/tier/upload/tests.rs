@@ -177,10 +177,15 @@ impl Rig {
             origin: TopicOrigin::Mqtt,
             configs: BTreeMap::from(configs.map(|(k, v)| (k.to_owned(), v.to_owned()))),
         };
-        let topic = core.ensure_topic(new).await.expect("a topic").id;
+        let topic = core
+            .topic_admin
+            .ensure_topic(new)
+            .await
+            .expect("a topic")
+            .id;
         let index = PartitionIndex(0);
         let id = PartitionId { topic, index };
-        let partition = core.partition(id).expect("open");
+        let partition = core.partitions.partition(id).expect("open");
         let rig = Self {
             core,
             store,
@@ -203,7 +208,11 @@ impl Rig {
     async fn seal(&self) {
         put(&self.partition).await;
         let segment = active(&self.core, self.id);
-        self.core.roll(self.id, segment).await.expect("rolled");
+        self.core
+            .partitions
+            .roll(self.id, segment)
+            .await
+            .expect("rolled");
     }
 
     async fn manifest(&self) -> Option<(Key, Manifest)> {
@@ -351,7 +360,7 @@ async fn mqtt_budget_drops_only_what_is_tiered_and_not_needed_for_retained_messa
     let rig = Rig::start(-1, 1000).await;
     let reader = Arc::new(NeedsFrom(Mutex::new(Offset(1))));
     let weak = Arc::downgrade(&reader);
-    let tier = rig.core.tier().expect("enabled");
+    let tier = rig.core.tiering.tier().expect("enabled");
     tier.uploads.set_local_reader(weak);
     *rig.store.flips.lock() = Some(Kind::Pack);
     rig.seal().await;

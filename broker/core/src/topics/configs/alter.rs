@@ -42,7 +42,7 @@ struct Changes {
 
 impl ConfigAdmin {
     /// Changes some configs of a resource and leaves the others.
-    pub(crate) async fn alter_configs(
+    pub async fn alter_configs(
         self: &Arc<Self>,
         permit: Permit<op::AlterConfigs, &ConfigResource>,
         ops: Vec<Op>,
@@ -95,7 +95,7 @@ impl ConfigAdmin {
 
     /// Replaces all configs of a resource. Configs that the request omits are removed from the
     /// resource's layer, and other layers are unchanged.
-    pub(crate) async fn replace_configs(
+    pub async fn replace_configs(
         self: &Arc<Self>,
         permit: Permit<op::AlterConfigs, &ConfigResource>,
         configs: Vec<(String, Option<String>)>,

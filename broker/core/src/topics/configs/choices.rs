@@ -52,9 +52,10 @@ pub fn resolve_restored(
             if !layers.reset.is_empty() && core.image().feature_level >= FeatureLevel::V6 =>
         {
             let layers = in_force(layers, &core.partitions.topic_defaults());
-            core.resolve_topic_config(&layers.merged(), false)
+            core.partitions
+                .resolve_topic_config(&layers.merged(), false)
         }
-        _ => core.resolve_topic_config(configs, false),
+        _ => core.partitions.resolve_topic_config(configs, false),
     }
 }
 

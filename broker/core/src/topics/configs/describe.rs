@@ -38,7 +38,7 @@ type Synonym = (String, Option<String>, ConfigSource);
 impl ConfigAdmin {
     /// Describes all configs of a resource, or only the existing configs among `keys`. The cluster
     /// default lists only the configs that were set.
-    pub(crate) fn describe_configs(
+    pub fn describe_configs(
         &self,
         permit: Permit<op::DescribeConfigs, &ConfigResource>,
         keys: Option<&[String]>,

@@ -34,7 +34,7 @@ use crate::{
 const INTERNAL_SEGMENT_BYTES: &str = "internal.segment.bytes";
 
 /// Describes, validates and alters the configs of topics, brokers and groups.
-pub(crate) struct ConfigAdmin {
+pub struct ConfigAdmin {
     pub(crate) node: Arc<LocalNode>,
     pub(crate) partitions: Arc<Partitions>,
 }

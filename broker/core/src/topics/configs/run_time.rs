@@ -47,7 +47,7 @@ pub(super) fn normalize(image: &Image, name: &str, value: &str) -> Result<String
 
 impl ConfigAdmin {
     /// Whether `mqtt.presence.enable` is in force at this node.
-    pub(crate) fn wants_presence(&self) -> bool {
+    pub fn wants_presence(&self) -> bool {
         self.node
             .in_force(PRESENCE_ENABLE, self.node.config.mqtt.presence_enable)
     }

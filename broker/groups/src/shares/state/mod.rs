@@ -264,7 +264,7 @@ impl ShareStateService {
             return coordinator.serve(group.clone(), request.clone()).await;
         }
 
-        let access = self.core.access();
+        let access = self.core.routing.access();
         let peers = access.ok_or(ErrorCode::CoordinatorNotAvailable)?.peers();
         let body = rpc::encode_call(group, request);
         peers

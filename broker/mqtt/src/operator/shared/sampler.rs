@@ -184,7 +184,7 @@ impl ShareLagSampler {
         let offset = found.first.map_or(found.rest.start, |first| first.offset);
         let lifetime = found.first.and_then(|first| first.lifetime);
         let mut valid_for = lifetime.unwrap_or(Duration::MAX);
-        if !core.needs_store(id, offset) {
+        if !core.tiering.needs_store(id, offset) {
             valid_for = valid_for.min(REREAD_INTERVAL);
         }
 

@@ -40,7 +40,12 @@ impl MqttAdmin {
     /// Returns 0 if another node counts, and `None` if the count fails, as below feature level 5.
     async fn count_lost(&self) -> Option<usize> {
         let store = &self.0.sessions.sessions.store;
-        if !self.0.core.leads(store.partition_id(PartitionIndex(0))) {
+        if !self
+            .0
+            .core
+            .partitions
+            .leads(store.partition_id(PartitionIndex(0)))
+        {
             return Some(0);
         }
         let mut inquiry = Inquiry::new(self).ok()?;

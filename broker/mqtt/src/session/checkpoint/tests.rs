@@ -99,7 +99,12 @@ impl Rig {
             origin: mainstem_metadata::TopicOrigin::Mqtt,
             configs: BTreeMap::new(),
         };
-        self.checkpoints.core.ensure_topic(bulk).await.unwrap();
+        self.checkpoints
+            .core
+            .topic_admin
+            .ensure_topic(bulk)
+            .await
+            .unwrap();
         let device = self.device();
         subscribe(device, "+/wide", QoS::ExactlyOnce).await;
         let is_settled = || {

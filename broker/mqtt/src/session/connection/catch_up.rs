@@ -186,7 +186,14 @@ impl CatchUp<'_> {
     fn take_unread(&self, matcher: &mut Matcher, request: &ReadRequest) -> Option<Chunk> {
         let id = request.partition;
         let chunk = matcher.unread.take(id, request.from)?;
-        let log_start = self.deliverer.core.reader(id).ok()?.ends().log_start;
+        let log_start = self
+            .deliverer
+            .core
+            .routing
+            .reader(id)
+            .ok()?
+            .ends()
+            .log_start;
         (log_start <= request.from).then_some(chunk)
     }
 
@@ -205,6 +212,7 @@ impl CatchUp<'_> {
         let first = self
             .deliverer
             .core
+            .routing
             .arrived_since(id, TimestampMs(from_ms))
             .await?;
         matcher.sought.insert(id);
@@ -217,7 +225,7 @@ impl CatchUp<'_> {
         let core = &self.deliverer.core;
         let image = core.image();
         let topic = image.topic_by_id(id.topic);
-        topic.is_none_or(|topic| core.topic_config(topic).cleanup.compact)
+        topic.is_none_or(|topic| core.partitions.topic_config(topic).cleanup.compact)
     }
 
     /// Reads the messages of evicted queue entries from the log again. Covers a non-empty prefix of

@@ -89,9 +89,10 @@ impl Session {
         let start = self
             .connections
             .core
+            .routing
             .leader_arrived_since(id, since)
             .await?;
-        Some(start..self.connections.core.leader_end(id).await.ok()?)
+        Some(start..self.connections.core.routing.leader_end(id).await.ok()?)
     }
 
     /// Returns the offsets written since `since_ms` whose QoS 2 producer state the partition may
@@ -102,7 +103,7 @@ impl Session {
         let since = TimestampMs(since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
         let deadline = core.env.now() + SEARCH_WAIT;
         loop {
-            let evicted = core.evicted_qos2(id, since).await;
+            let evicted = core.routing.evicted_qos2(id, since).await;
             if evicted.is_some() || core.env.now() >= deadline {
                 return evicted;
             }

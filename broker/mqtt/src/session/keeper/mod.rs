@@ -203,6 +203,7 @@ impl Keeper {
     ) -> bool {
         if self
             .core
+            .partitions
             .is_broken(self.sessions.store.partition_id(part.index))
         {
             return true;

@@ -155,7 +155,7 @@ impl SessionLifecycle {
         let Some(claim) = claim.filter(is_callable) else {
             return Ok(());
         };
-        let Some(access) = self.core.access() else {
+        let Some(access) = self.core.routing.access() else {
             return Ok(());
         };
 

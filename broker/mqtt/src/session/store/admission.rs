@@ -118,7 +118,10 @@ impl Sessions {
             for (part, earlier) in parts.iter().zip(&mut earlier) {
                 let unused: BTreeSet<_> = part.known.lock().table.unused_vectors().collect();
                 earlier.retain(|id| unused.contains(id));
-                let leads = self.core.leads(self.store.partition_id(part.index));
+                let leads = self
+                    .core
+                    .partitions
+                    .leads(self.store.partition_id(part.index));
                 if leads
                     && !earlier.is_empty()
                     && self.delete_vectors(part, earlier).await.is_none()
@@ -140,6 +143,7 @@ impl Sessions {
     ) -> Option<()> {
         let partition = self
             .core
+            .partitions
             .partition(self.store.partition_id(part.index))
             .ok()?;
         let admission = self.admission(part.index, &partition).await.ok()?;

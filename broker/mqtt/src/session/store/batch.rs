@@ -168,7 +168,12 @@ mod tests {
         chain: Option<&AppendChain>,
     ) -> Vec<Result<RangeInclusive<i64>, AppendError>> {
         let id = partition_id(session);
-        let partition = session.connections.core.partition(id).expect("open");
+        let partition = session
+            .connections
+            .core
+            .partitions
+            .partition(id)
+            .expect("open");
         let from = partition.ends().log_end;
         let items: Vec<_> = items.iter().collect();
         let leader = &session.connections.writer.leader;
@@ -197,7 +202,12 @@ mod tests {
             claim(&session, "d", 1, 1),
         ];
         let id = partition_id(&session);
-        let partition = session.connections.core.partition(id).expect("open");
+        let partition = session
+            .connections
+            .core
+            .partitions
+            .partition(id)
+            .expect("open");
         let from = partition.ends().log_end;
         let outcomes = append_all(&session, &items, None).await;
         let rejected = Err(AppendError::InvalidProducerEpoch);
@@ -220,7 +230,12 @@ mod tests {
         let node = node_with_one_partition().await;
         let session = node.connect("other", 0).await.session;
         let id = partition_id(&session);
-        let partition = session.connections.core.partition(id).expect("open");
+        let partition = session
+            .connections
+            .core
+            .partitions
+            .partition(id)
+            .expect("open");
         let end = partition.ends().log_end;
         let items = ["a", "b", "c", "d", "e"].map(|client| claim(&session, client, 2, 1));
         // With a broken chain, the leader admits the claims, and the shard then fails their batch.

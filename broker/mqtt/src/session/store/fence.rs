@@ -249,7 +249,7 @@ impl Sessions {
             let newest = self
                 .core
                 .env
-                .timeout(APPLY_WAIT, self.core.newest_image())
+                .timeout(APPLY_WAIT, self.core.cluster_admin.newest_image())
                 .await
                 .ok()
                 .and_then(Result::ok);
@@ -273,7 +273,7 @@ impl Sessions {
     /// client's session. Returns `false` if the partition is offline.
     async fn catch_up(&self, part: &SessionsPartition, client: &str, with_metadata: bool) -> bool {
         while self.store.serves(client.as_bytes()) && self.has_live_replica(part) {
-            if (!with_metadata || self.core.newest_image().await.is_ok())
+            if (!with_metadata || self.core.cluster_admin.newest_image().await.is_ok())
                 && self.owners.apply_committed(part).await.is_ok()
             {
                 return true;
@@ -376,7 +376,7 @@ mod tests {
 
         let third = cluster.connect(node, "d", 0).await.session;
         let present = third.entry.guard();
-        let partition = connections.core.partition(id).expect("open");
+        let partition = connections.core.partitions.partition(id).expect("open");
         let mut fence = Fence::new(&connections.sessions, &partition);
         let rejected = Err(AppendError::InvalidProducerEpoch);
         assert_eq!(fence.check(&lost).await, rejected);
@@ -388,7 +388,7 @@ mod tests {
         let cluster = Box::pin(Cluster::start()).await;
         let connections = cluster.connections(1);
         let id = cluster.topic_of("t", 1, TopicOrigin::Admin).await;
-        let partition = connections.core.partition(id).expect("open");
+        let partition = connections.core.partitions.partition(id).expect("open");
         let (store, image) = (&connections.sessions.store, connections.core.image());
         let record = image.partition(store.partition_id(store.partition_of(b"up")));
         let active = record.and_then(|it| it.active()).expect("a leader");

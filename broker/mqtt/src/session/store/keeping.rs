@@ -45,7 +45,10 @@ impl KeeperRule {
         Self {
             image: sessions.core.image(),
             me: sessions.core.me(),
-            leads: sessions.core.leads(sessions.store.partition_id(part.index)),
+            leads: sessions
+                .core
+                .partitions
+                .leads(sessions.store.partition_id(part.index)),
         }
     }
 
@@ -76,7 +79,7 @@ impl Sessions {
         let led = parts
             .iter()
             .map(|part| part.index)
-            .filter(|index| self.core.leads(self.store.partition_id(*index)));
+            .filter(|index| self.core.partitions.leads(self.store.partition_id(*index)));
         let private = parts.iter().filter(|part| self.owners.is_private(part));
         (brokers.collect(), led.collect(), private.count())
     }

@@ -123,10 +123,14 @@ impl Sessions {
     pub(crate) async fn flush(&self) {
         let mut is_flushed = true;
         for part in self.owners.parts() {
-            is_flushed &= match self.core.partition(self.store.partition_id(part.index)) {
+            is_flushed &= match self
+                .core
+                .partitions
+                .partition(self.store.partition_id(part.index))
+            {
                 Ok(partition) => partition.flush().await.is_ok(),
                 // Other leaders have made the appends durable before answering.
-                Err(_) => self.core.access().is_some(),
+                Err(_) => self.core.routing.access().is_some(),
             };
         }
         if !is_flushed {
@@ -179,7 +183,7 @@ impl Sessions {
     /// confirm that this node still owns the session.
     pub(crate) fn last_stall(&self) -> u64 {
         // Without peers, no other node can claim a session during a pause.
-        if self.core.access().is_none() {
+        if self.core.routing.access().is_none() {
             return 0;
         }
         self.stalls.last(self.core.env.uptime())

@@ -384,7 +384,7 @@ impl Owners {
     /// after a timeout.
     pub(crate) async fn apply_committed(&self, part: &SessionsPartition) -> Result<(), ErrorCode> {
         let id = self.store.partition_id(part.index);
-        let end = self.store.core.leader_end(id).await?;
+        let end = self.store.core.routing.leader_end(id).await?;
         self.applied_to(part, end).await
     }
 
@@ -395,7 +395,7 @@ impl Owners {
         let id = self.store.partition_id(part.index);
         let mut loading = Box::pin(async move {
             let end = loop {
-                if let Ok(end) = core.leader_end(id).await {
+                if let Ok(end) = core.routing.leader_end(id).await {
                     break end;
                 }
                 core.env.sleep(LOAD_RETRY_PAUSE).await;

@@ -46,7 +46,7 @@ impl Stalls {
     /// Periodically records that the node's process is running, so that a gap reveals a pause. Runs
     /// until the node stops. Does nothing on a node without peers.
     pub(crate) async fn watch(&self, core: &Core) {
-        if core.access().is_none() {
+        if core.routing.access().is_none() {
             return;
         }
         let ticking = async {

@@ -277,14 +277,14 @@ impl Sessions {
             .brokers
             .values()
             .any(|broker| broker.id != self.core.node_id() && broker.is_available());
-        has_other_broker && !self.core.is_isolated()
+        has_other_broker && !self.core.replication.is_isolated()
     }
 
     /// Whether the sync of a partition that this node leads has taken longer than [`SLOW_SYNC`] during
     /// this stop. One such sync suffices, because a test cannot see all that waits for the disk.
     async fn is_disk_slow(&self) -> bool {
         let has_slow_disk = &self.stop.has_slow_disk;
-        for partition in self.core.led_partitions() {
+        for partition in self.core.partitions.led_partitions() {
             if has_slow_disk.load(Ordering::SeqCst) {
                 break;
             }

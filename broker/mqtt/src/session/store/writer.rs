@@ -231,7 +231,7 @@ impl SessionWriter {
         // The forwarding queue follows a leadership that moves away from this node. But records
         // without a claim must precede another node's claim, and a stopping node flushes only the log.
         let access = if guard.claim.is_some() && !self.sessions.is_closing() {
-            self.core.queued_writer(id)
+            self.core.routing.queued_writer(id)
         } else {
             self.sessions.store.writer(index)
         };

@@ -68,9 +68,9 @@ impl Subscriptions {
     pub(crate) async fn follow_deferred(&self, entry: &SessionEntry, deferred: Vec<PartitionId>) {
         let opening = async {
             for id in &deferred {
-                if matches!(self.core.leader(*id), Leader::At(_)) {
+                if matches!(self.core.routing.leader(*id), Leader::At(_)) {
                     // A partition that is still not open is followed once it opens.
-                    let _ = self.core.reader_when_open(*id).await;
+                    let _ = self.core.routing.reader_when_open(*id).await;
                 }
             }
         };

@@ -101,7 +101,7 @@ impl Subscriptions {
         if let Some(removed) = removed {
             for filter in removed.filters() {
                 if trie.remove(filter, removed.number(entry.number)).is_some() {
-                    self.core.remove_tail_filter(filter);
+                    self.core.routing.remove_tail_filter(filter);
                 }
             }
         }
@@ -113,7 +113,7 @@ impl Subscriptions {
                 };
                 let replaced = trie.insert(filter, added.number(entry.number), subscriber);
                 if replaced.is_none() {
-                    self.core.add_tail_filter(filter);
+                    self.core.routing.add_tail_filter(filter);
                 }
             }
         }
@@ -302,7 +302,7 @@ impl Subscriptions {
         for topic in asked.into_iter().filter(is_ungranted) {
             topics.insert(topic.id);
             ends.extend(partitions_of(topic).filter_map(|id| {
-                let reader = self.core.reader(id).ok()?;
+                let reader = self.core.routing.reader(id).ok()?;
                 Some((id, reader.ends().committed_end))
             }));
         }

@@ -71,7 +71,9 @@ impl Subscriptions {
         let mut left: Vec<_> = {
             let mut state = entry.state.lock();
             // Retained messages must precede live ones, and a fenced node may lack a change of routes.
-            if !state.is_online() || state.inbox().retained().is_some() || self.core.may_be_fenced()
+            if !state.is_online()
+                || state.inbox().retained().is_some()
+                || self.core.replication.may_be_fenced()
             {
                 return false;
             }

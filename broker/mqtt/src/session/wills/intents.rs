@@ -153,10 +153,10 @@ impl Wills {
         // A partition keeps the producer state of a clean session only for a limited time.
         let age_ms = core.env.wall_ms().saturating_sub(since.0);
         if is_moved || age_ms > core.config.kafka.producer_id_expiration_ms / 2 {
-            let start = core.leader_arrived_since(id, since).await?;
-            return Some(start..core.leader_end(id).await.ok()?);
+            let start = core.routing.leader_arrived_since(id, since).await?;
+            return Some(start..core.routing.leader_end(id).await.ok()?);
         }
-        core.evicted_qos2(id, since).await
+        core.routing.evicted_qos2(id, since).await
     }
 
     /// Records that a QoS 2 will is about to be appended to `partition`, so that a retry goes to

@@ -145,7 +145,10 @@ impl Wills {
             item,
         };
 
-        let outcome = match (self.core.leader(partition), self.core.access()) {
+        let outcome = match (
+            self.core.routing.leader(partition),
+            self.core.routing.access(),
+        ) {
             (Leader::At(leader), Some(access)) => {
                 // The semaphore is never closed.
                 let _turn = self.late.calls.acquire().await;
@@ -177,7 +180,7 @@ impl Wills {
 
     /// Fails with [`AppendError::NotAtEnd`] if a newer value has overtaken the repeat.
     async fn try_append_late(&self, will: &LateWill, may_repeat: bool) -> Outcome {
-        let Leader::Here(partition) = self.core.leader(will.partition) else {
+        let Leader::Here(partition) = self.core.routing.leader(will.partition) else {
             return Err(AppendError::NotLeader);
         };
         let guard = will.item.guard.as_ref().ok_or(AppendError::InvalidBatch)?;

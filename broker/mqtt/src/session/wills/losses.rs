@@ -94,7 +94,7 @@ impl Losses {
     }
 
     fn note_heard(&self) {
-        let Some(access) = self.core.access() else {
+        let Some(access) = self.core.routing.access() else {
             return;
         };
         let now = self.core.env.now();
@@ -196,7 +196,7 @@ impl Losses {
 
     /// Returns the time of an incarnation's loss as `node` has observed it.
     async fn ask(&self, node: BrokerId, member: Member) -> Option<TimestampMs> {
-        let peers = self.core.access()?.peers();
+        let peers = self.core.routing.access()?.peers();
         let body = codec::encode(VERSION, &Request::LostAt(member));
         let call = peers.call_when_free(node, Service::MQTT_WILLS, body, ASK_TIMEOUT);
         codec::decode(VERSION, &call.await.ok()?)?

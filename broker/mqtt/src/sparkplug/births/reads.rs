@@ -45,7 +45,15 @@ impl SparkplugReader<'_> {
     }
 
     pub(super) fn log_start(&self) -> Option<Offset> {
-        Some(self.parts.core.reader(self.id).ok()?.ends().log_start)
+        Some(
+            self.parts
+                .core
+                .routing
+                .reader(self.id)
+                .ok()?
+                .ends()
+                .log_start,
+        )
     }
 
     /// Returns the records among `offsets` whose topics pass `filters` and `is_wanted`, in order.
@@ -70,7 +78,7 @@ impl SparkplugReader<'_> {
         is_wanted: impl Fn(&str) -> bool,
     ) -> Option<Vec<SparkplugRecord>> {
         let parts = self.parts;
-        let reader = parts.core.reader(self.id).ok()?;
+        let reader = parts.core.routing.reader(self.id).ok()?;
         let image = parts.core.image();
         let scan = parts.delivery.scan_in(&image, self.id)?;
         let read = Read {

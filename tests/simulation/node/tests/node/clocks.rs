@@ -567,7 +567,7 @@ fn a_resumed_machine_fails_a_forwarded_record_that_has_its_old_time() {
             records: vec![(record, TimestampMs(node.env.wall_ms()))],
             ack: Ack::Durable,
         };
-        let writer = node.broker.core().queued_writer(id).unwrap();
+        let writer = node.broker.core().routing.queued_writer(id).unwrap();
         assert!(writer.append(append).await.unwrap().await.is_err());
         assert!(site.lag_ms(THREE).abs() < 100);
     });

@@ -229,7 +229,7 @@ impl Nodes {
             *there.lock() = Some(node.clone());
             // As the binary does.
             if let Ok(node) = node {
-                node.broker.core().removed().await;
+                node.broker.core().cluster_admin.removed().await;
                 node.drain().await;
             }
         });

@@ -144,7 +144,13 @@ impl Site {
 
     fn partition(&self, topic: &str) -> Partition {
         let id = self.node.metadata().image().topic(topic).unwrap().id;
-        let mut partitions = self.node.broker.core().led_partitions().into_iter();
+        let mut partitions = self
+            .node
+            .broker
+            .core()
+            .partitions
+            .led_partitions()
+            .into_iter();
         partitions.find(|one| one.id().topic == id).unwrap()
     }
 

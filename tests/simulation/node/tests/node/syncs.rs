@@ -100,7 +100,7 @@ impl Site {
     fn log_end(&self, topic: &str) -> i64 {
         let (.., node) = self.nodes.living().remove(0);
         let id = node.metadata().image().topic(topic).unwrap().id;
-        let partitions = node.broker.core().led_partitions();
+        let partitions = node.broker.core().partitions.led_partitions();
         let partition = partitions.iter().find(|one| one.id().topic == id);
         partition.unwrap().ends().log_end.0
     }

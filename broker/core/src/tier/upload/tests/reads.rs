@@ -40,7 +40,13 @@ impl Rig {
     }
 
     fn damaged(&self) -> u64 {
-        self.core.tier().expect("tiering").metrics.damaged.get()
+        self.core
+            .tiering
+            .tier()
+            .expect("tiering")
+            .metrics
+            .damaged
+            .get()
     }
 }
 

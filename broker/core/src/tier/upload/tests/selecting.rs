@@ -62,7 +62,11 @@ impl Rig {
             ticket.await.expect("appended");
         }
         let segment = active(&rig.core, rig.id);
-        rig.core.roll(rig.id, segment).await.expect("rolled");
+        rig.core
+            .partitions
+            .roll(rig.id, segment)
+            .await
+            .expect("rolled");
         let is_gone = async || rig.partition.local_start() == Offset(RECORDS);
         until(&rig.core.env, "the file is gone", is_gone).await;
         rig
@@ -70,7 +74,7 @@ impl Rig {
 
     /// The offsets of all records that a reader gets for `filter`, and the number of its reads.
     async fn select(&self, filter: &str) -> (Vec<i64>, usize) {
-        let reader = self.core.reader(self.id).expect("a reader");
+        let reader = self.core.routing.reader(self.id).expect("a reader");
         let filters = LabelFilters::new([filter]);
         let (mut from, mut found, mut reads) = (Offset::ZERO, Vec::new(), 0);
         while from < Offset(RECORDS) {
@@ -105,7 +109,7 @@ async fn tiered_segment_is_selected_by_the_dictionary_in_its_pack() {
         let filter = format!("cmd/{number}/#");
         assert_eq!(rig.select(&filter).await, (vec![number], 1));
     }
-    let reader = rig.core.reader(rig.id).expect("a reader");
+    let reader = rig.core.routing.reader(rig.id).expect("a reader");
     let chunk = reader
         .read_records(&[Offset(5), Offset(9000)], 1 << 20)
         .await;

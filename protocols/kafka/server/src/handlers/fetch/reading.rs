@@ -97,8 +97,8 @@ impl Reading {
         let (Err(ErrorCode::NotLeaderOrFollower), Some(rack)) = (&led, &self.rack) else {
             return led;
         };
-        let place = (&**rack, Offset(self.wanted.offset));
-        let followed = broker.fetch_follower((topic.get(), index), (epoch, isolation), place);
+        let from = Offset(self.wanted.offset);
+        let followed = broker.fetch_follower(topic.get(), index, epoch, isolation, rack, from);
         followed.ok_or(ErrorCode::NotLeaderOrFollower)
     }
 

@@ -155,7 +155,11 @@ impl<'a> Operator<'a> {
 
     async fn set_draining(&mut self, host: HostId, on: bool) {
         let request = move |node: Arc<Node>| async move {
-            node.broker.core().set_draining(broker_of(host), on).await
+            node.broker
+                .core()
+                .cluster_admin
+                .set_draining(broker_of(host), on)
+                .await
         };
         while self.request(None, request).await.is_none() {
             self.cancel_stranded(None).await;
@@ -167,7 +171,11 @@ impl<'a> Operator<'a> {
     async fn drain(&mut self, host: HostId) {
         self.set_draining(host, true).await;
         let request = move |node: Arc<Node>| async move {
-            node.broker.core().drain_status(broker_of(host)).await
+            node.broker
+                .core()
+                .cluster_admin
+                .drain_status(broker_of(host))
+                .await
         };
         loop {
             let status = self.request(None, request).await;
@@ -188,7 +196,11 @@ impl<'a> Operator<'a> {
     /// Removes a node that is drained or dead, and retires it.
     async fn remove(&mut self, host: HostId) {
         let request = move |node: Arc<Node>| async move {
-            node.broker.core().remove_node(broker_of(host), false).await
+            node.broker
+                .core()
+                .cluster_admin
+                .remove_node(broker_of(host), false)
+                .await
         };
         while self.request(Some(host), request).await.is_none() {
             self.cancel_stranded(Some(host)).await;

@@ -115,7 +115,10 @@ async fn history(node: &Node) -> Result<History, String> {
     let topic = image.topic(PRESENCE_TOPIC).ok_or("no topic")?;
     for index in (0..).take(topic.partitions.len()).map(PartitionIndex) {
         let (topic, mut from) = (topic.id, Offset::ZERO);
-        let reader = core.reader_when_open(PartitionId { topic, index }).await;
+        let reader = core
+            .routing
+            .reader_when_open(PartitionId { topic, index })
+            .await;
         let reader = reader.map_err(|code| code.to_string())?;
         let end = reader.ends().committed_end;
         while from < end {

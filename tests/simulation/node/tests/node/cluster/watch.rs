@@ -173,8 +173,10 @@ impl Watch {
         let topic = UNCHECKED.topic(op::Read, TopicRef::Id(id.topic));
         let (any, isolation) = (LeaderEpoch::NONE, Isolation::ReadUncommitted);
         let core = node.broker.core();
-        let Ok(partition) = topic.and_then(|it| core.fetch_partition(it, id.index, any, isolation))
-        else {
+        let Ok(partition) = topic.and_then(|it| {
+            core.fetch_path
+                .fetch_partition(it, id.index, any, isolation)
+        }) else {
             return;
         };
         let (epoch, high_watermark) = (partition.leader_epoch(), partition.high_watermark());

@@ -43,7 +43,7 @@ async fn switch_framing(broker: Broker) -> Option<()> {
             origin,
             configs: BTreeMap::new(),
         };
-        core.ensure_topic(new).await.ok()?;
+        core.topic_admin.ensure_topic(new).await.ok()?;
     }
     let image = core.image();
     let topic = image.topic(TOPIC)?.id;
