@@ -31,10 +31,10 @@
 //! [`partition::maintenance::Maintenance::hold_compaction_for`],
 //! [`partition::Partitions::hold_deletion_for`] and [`tier::upload::Uploads::set_local_reader`].
 //!
-//! Two hooks lead to higher crates: [`rights::set_authorizer`] and [`routing::Routing::serve_appends`]. Both are
-//! released, run after the start, and change the result of [`Core::rights`] or [`routing::Routing::queued_writer`]
-//! for every request, so the parts must store the hooks. Pass any new dependency to a constructor
-//! instead.
+//! Two hooks lead to higher crates: [`rights::set_authorizer`] and
+//! [`routing::Routing::serve_appends`]. The authorizer and the appender are themselves built on
+//! [`Core`], so no constructor can take them, and the parts store them after the start. Pass any
+//! new dependency to a constructor instead.
 //!
 //! `mainstem_replication` decides which partitions this node leads, and how segments are sealed. A
 //! deletion or a compaction is first a metadata command, and then a call into the log.
