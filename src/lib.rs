@@ -6,7 +6,5 @@
 
 mod node;
 
-pub use mainstem_http_client as http_client;
-pub use mainstem_mosquitto as mosquitto;
 pub use mainstem_process::addresses::{ClientAddresses, KafkaAddress, MqttAddress};
 pub use node::{Listeners, Node, NodeDeps, StartError, Stopped, unusable_files};

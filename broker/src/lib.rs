@@ -28,30 +28,19 @@ mod topic_traffic;
 use std::{collections::BTreeSet, sync::Arc};
 
 pub use mainstem_broker_core::{
-    Acceptor, Acks, AlterOp, BrokerDeps, BrokerEndpoint, BrokerError, Caller, Channel, ClusterInfo,
-    ConfigEntry, ConfigResource, ConfigSource, Core, CreatedTopic, DrainState, DrainStatus,
-    Election, ErrorCode, FetchError, FetchPartition, FetchSubscription, FoundOffset, GatewayFence,
-    GatewayView, Isolation, KAFKA_LISTENER, LeaderHint, LogDir, LoginRights, LoginRule,
-    MutationQuota, NewPartitionsRequest, NewTopicRequest, OffsetQuery, Origin, Placement,
-    Principal, ProduceError, ProduceTicket, Produced, Producer, Protocol, Quorum, QuorumReplica,
-    RECORD_ERRORS_MAX, Reassignment, RestoreStatus, TierDown, TierStatus, TopicError, TopicOutcome,
-    TopicRef, Traffic, TransactionRef, Verified,
+    Acks, AlterOp, BrokerDeps, BrokerError, Caller, ConfigResource, Core, DrainState, DrainStatus,
+    ErrorCode, FetchPartition, FoundOffset, Isolation, KAFKA_LISTENER, NewPartitionsRequest,
+    NewTopicRequest, OffsetQuery, Principal, ProduceError, ProduceTicket, Produced, Producer,
+    Protocol, RestoreStatus, TierStatus, TopicError, TopicOutcome, TopicRef, TransactionRef,
     core::is_legal_topic_name,
-    leader_of, open_store, replicas_of, replication_factor_of, restore_status,
-    rights::{Checked, NamesTopic, Permit, Rights, op},
+    leader_of, open_store, restore_status,
+    rights::{Rights, op},
     tier_status,
 };
-pub use mainstem_broker_groups::{
-    Acknowledgement, ShareCall, ShareConnection, ShareLimits, ShareOffset, ShareOutcome,
-    ShareRequest, ShareResponse, ShareSession, ShareStates, Shares,
-};
+use mainstem_broker_groups::Transactions;
 pub use mainstem_broker_groups::{
     CommitPartition, CommitRequest, CommitTopic, CommitTopicAnswer, ConsumerHeartbeat,
-    ConsumerHeartbeatAnswer, DeleteOffsetsTopic, DescribedConsumer, DescribedConsumerGroup,
-    DescribedGroup, DescribedMember, DescribedTransaction, GroupError, Groups, JoinAnswer,
-    JoinMember, JoinRequest, LeaveMember, ListedGroup, OffsetPartition, OffsetTopic, ResolvedRegex,
-    ShareHeartbeat, SyncAnswer, SyncRequest, TRANSACTION_PARTITIONS_MAX, TRANSACTION_STATES,
-    TopicAssignment, TransactionFilter, Transactions,
+    DeleteOffsetsTopic, Groups, JoinRequest, Shares, SyncRequest,
 };
 use mainstem_broker_kafka::KafkaBroker;
 pub use mainstem_broker_mapping::{
@@ -62,17 +51,14 @@ pub use mainstem_broker_mapping::{
 pub use mainstem_broker_mqtt::{
     AppendOrder, Arrival, BurstPublish, ConnectError, ConnectRequest, Connected, ConnectionInfo,
     Delivery, Disconnect, ImportedSession, LINK_CLIENT_PREFIX, LinkStore, LinkView, Location,
-    MessageTicket, MountError, MountPoint, Mqtt, MqttAdmin, MqttStats, MqttTotals, NewRoute,
-    OutboundPhase, PayloadCharge, Publish, PublishError, PublishTicket, Publisher,
-    QOS2_UNANSWERED_MAX, Queued, Rejection, Resume, RetainedPage, RetainedRecord, RouteDecision,
-    RouteInfo, RouteRule, Routes, SET_ASIDE_PARTITIONS, SET_ASIDE_TOPIC, STORED_PACKET_BYTES_MAX,
-    Sender, Session, SessionEvent, SubscribeFilter, SubscriptionIds, Traced, Tracer, Will,
-    mqtt_api,
+    MountError, MountPoint, Mqtt, MqttStats, MqttTotals, NewRoute, OutboundPhase, PayloadCharge,
+    Publish, PublishError, PublishTicket, QOS2_UNANSWERED_MAX, Queued, Rejection, Resume,
+    RetainedRecord, RouteInfo, RouteRule, Routes, SET_ASIDE_TOPIC, STORED_PACKET_BYTES_MAX, Sender,
+    Session, SessionEvent, SubscribeFilter, Traced, Tracer, Will, mqtt_api,
 };
 pub use mainstem_broker_security as security;
 use mainstem_broker_security::{LoginSecrets, Quotas, Security};
-pub use mainstem_env::charge_work;
-pub use mainstem_log::{AbortedTransaction, Chunk, Progress};
+pub use mainstem_log::Chunk;
 pub use mainstem_metadata::{FeatureLevel, Image, Topic};
 pub use mainstem_sparkplug::route_may_split as sparkplug_route_may_split;
 

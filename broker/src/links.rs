@@ -14,6 +14,7 @@ use mainstem_broker_core::{
     },
     routing::{PartitionAccess, Reader},
 };
+use mainstem_broker_mqtt::SET_ASIDE_PARTITIONS;
 use mainstem_config::{Config, TopicConfig};
 use mainstem_env::{BoxFuture, Env};
 use mainstem_log::Ends;
@@ -24,10 +25,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    Caller, Core, ErrorCode, Image, Rights, SET_ASIDE_PARTITIONS, SET_ASIDE_TOPIC, Topic,
-    TopicError,
-};
+use crate::{Caller, Core, ErrorCode, Image, Rights, SET_ASIDE_TOPIC, Topic, TopicError};
 
 /// The services that a node offers to the links to other brokers that run on it. No method checks
 /// rights: a link checks [`Self::rights`] itself. Cheap to clone.

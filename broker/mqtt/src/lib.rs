@@ -71,10 +71,7 @@ use std::{
 pub use crate::sparkplug::SparkplugBirths;
 use bytes::Bytes;
 use mainstem_broker_core::{BrokerError, Caller, Core};
-use mainstem_broker_mapping::UserId;
-pub use mainstem_broker_mapping::{
-    Message, MessageProperties, QoS, USER_PROPERTIES_MAX, topic::has_control_character,
-};
+use mainstem_broker_mapping::{QoS, UserId};
 pub use mainstem_broker_mqtt_base::{
     Publish, PublishError, Rejection, SubscribeFilter, limits::STORED_PACKET_BYTES_MAX,
 };

@@ -7,6 +7,7 @@ use mainstem_broker_core::{
         fanout,
     },
 };
+use mainstem_broker_groups::TransactionFilter;
 use mainstem_broker_security::{Operation, Resource};
 
 use super::{
@@ -14,7 +15,6 @@ use super::{
     api::OpenTransaction,
     rpc::{Answer, Request},
 };
-use crate::TransactionFilter;
 
 const OPEN_STATES: [&str; 3] = ["Ongoing", "PrepareCommit", "PrepareAbort"];
 

@@ -270,7 +270,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-http-client",
             "mainstem-process",
             "mainstem-admin-api",
-            "mainstem-mosquitto",
             "mainstem-demo",
             "mainstem-import",
             "mainstem-cli",
@@ -311,6 +310,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "mainstem-fuzz",
         &[
+            "mainstem-mosquitto",
             "mainstem-sparkplug",
             "mainstem-payload",
             "mainstem",

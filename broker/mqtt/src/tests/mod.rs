@@ -23,6 +23,7 @@ use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_broker_core::{BrokerDeps, testing};
+use mainstem_broker_mapping::MessageProperties;
 use mainstem_broker_mqtt_base::drops::Dropped;
 use mainstem_config::Config;
 use mainstem_env::Env;

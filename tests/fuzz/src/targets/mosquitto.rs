@@ -1,6 +1,6 @@
 //! The files that `mainstem import mosquitto` reads besides passwords and ACLs.
 
-use mainstem::mosquitto::{parse_conf, parse_database, parse_dynamic_security};
+use mainstem_mosquitto::{parse_conf, parse_database, parse_dynamic_security};
 
 use super::{
     Target,

@@ -1,8 +1,8 @@
 //! What clients send before they have logged in, key sets, stored users, and Mosquitto's files.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
-use mainstem::mosquitto::{BAD_LINES_MAX, BadLines, parse_acls, parse_passwords};
 use mainstem_broker::security::{Authorizer, ImportedUser, fuzz};
+use mainstem_mosquitto::{BAD_LINES_MAX, BadLines, parse_acls, parse_passwords};
 
 use super::Target;
 use crate::Trace;
