@@ -21,6 +21,7 @@ const DELAY: Duration = Duration::from_millis(25);
 const DELAY_MAX: Duration = Duration::from_millis(1600);
 /// The size of a probe, and the least room for any slice.
 const SLICE_BYTES_MIN: usize = 16 << 10;
+/// The first window. Each round trip changes the window at most by a factor of two.
 const WINDOW_BYTES_FIRST: usize = 64 << 10;
 const WINDOW_BYTES_MAX: usize = 8 << 20;
 /// The least time between two probes. A probe idles the line for a round trip, so on a long line

@@ -3,6 +3,21 @@
 //! A window never waits for the node's budget, only for its own bytes to be written. An empty window
 //! admits one message of any size, and any other only what the share has room for. So a slow peer
 //! delays no other, and no two nodes wait for each other's memory.
+//!
+//! These holders draw on the `replication` share:
+//!
+//! - A leader's stream holds the frames that are not written to the connection yet, one read from
+//!   disk, and one frame of its backlog. When room is short, frames and reads shrink, and a frame
+//!   waits until the one before it is written.
+//! - A follower's stream holds the frames that its log has not written yet, and the slices of one
+//!   frame. It returns less credit when room is short.
+//! - The source of copies and remote reads holds the answers to one node until they are written.
+//!   Chunks and reads then wait for the earlier answers, but tails and producer state do not,
+//!   because a seal waits for those.
+//! - A copying replica holds the chunks that it fetches and writes. It fetches no chunk ahead when
+//!   room is short, and repairs fewer segments at a time with a small share.
+//!
+//! Acknowledgements, high watermarks, probes and the controller's calls are not charged.
 
 use std::sync::Arc;
 

@@ -1,4 +1,8 @@
 //! The disk state that brokers report, from feature level 3.
+//!
+//! Every node places segments, so the free space is in the metadata, as a coarse percentage that
+//! seldom changes. A broker is *short of space* if another available broker has over twice its
+//! percentage. Roomy disks count as equal, so a broker with 14% or more is never short.
 
 use mainstem_record::BrokerId;
 use serde::{Deserialize, Serialize};

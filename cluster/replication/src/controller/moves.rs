@@ -1,5 +1,23 @@
 //! Finds open segments whose placement no longer fits the available brokers, and decides who seals
 //! each one and where the next segment goes.
+//!
+//! The controller orders a roll if the open segment:
+//!
+//! - has fewer replicas than the replication factor, and more brokers are available;
+//! - has more replicas than both the replication factor and min_insync;
+//! - lacks an assigned broker that is available;
+//! - could be in more racks, has no assignment, and all its replicas are available;
+//! - is on a decommissioning or removed broker, and min_insync brokers are available;
+//! - is on a broker that has a disk fault or is sidelined, and min_insync other brokers are sound;
+//! - is on a broker that is lost, or offline for `replica.away.max.ms`, and a spare is available.
+//!
+//! While a broker is still opening its partitions, only segments with a replica that is unavailable
+//! or has a fault are moved.
+//!
+//! Balancing begins when no roll order is outstanding, all available brokers are ready, and
+//! `leader.imbalance.check.interval.seconds` have passed since those brokers changed or the cluster
+//! was last balanced. Replicas and preferred leaders are not moved while a broker is unavailable
+//! but expected back.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

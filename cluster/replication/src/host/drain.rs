@@ -1,5 +1,10 @@
 //! The controlled shutdown, which hands this node's leaderships to other brokers and removes the
 //! node from all ISRs.
+//!
+//! The broker first marks itself as draining, which excludes it from placement. While it still
+//! serves clients, it rolls the segments that it leads to other leaders. After its clients have
+//! left, it proposes its own FenceBroker, and the controller does not unfence a draining broker.
+//! Without another available broker, all of this is skipped.
 
 use std::time::Duration;
 

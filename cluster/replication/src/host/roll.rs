@@ -10,6 +10,10 @@
 //! Every roll takes this path, through [`Host::roll`]. Appends wait while a segment is frozen, and
 //! only the metadata quorum can end that wait. So the freeze begins only once most of the segment is
 //! synced, and a majority of the voters has answered.
+//!
+//! The leader stays, unless it is not among the next replicas or another leader was asked for.
+//! Otherwise a replica that was in sync leads, the preferred leader if possible. A follower that
+//! was out of sync at the roll starts outside the new ISR, provided that min_insync members remain.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -1,4 +1,6 @@
 //! Copies one sealed segment from another broker.
+//!
+//! Each chunk is checked against its digest, so a copy can resume from any complete replica.
 
 use bytes::Bytes;
 use mainstem_log::{CHUNK_BYTES, Partition, PartitionError, SegmentCopy};

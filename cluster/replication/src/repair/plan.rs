@@ -1,4 +1,18 @@
 //! Plans the repair of one partition's sealed segments, by comparing the image with the local log.
+//!
+//! A partition moves without its history, so a broker copies a sealed segment that it lacks only in
+//! these cases, and never a segment that is tiered:
+//!
+//! - The broker is a replica of that segment.
+//! - The broker is a replica of the open segment of a compacted or tiered topic, and so may have to
+//!   compact or upload the segment.
+//! - The broker is the leader, and has to trim the segment for `retention.bytes`.
+//! - The broker is a replica of the open segment, and the unfenced brokers that keep the partition
+//!   have fewer copies than the replication factor. As many brokers copy as copies are missing,
+//!   those of other racks first.
+//!
+//! If the only missing copy is on a broker that is offline, its replacement waits for
+//! `replica.away.max.ms`, unless a holder's disk is full.
 
 use std::{
     collections::{BTreeMap, HashMap},

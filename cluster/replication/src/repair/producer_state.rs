@@ -1,5 +1,21 @@
 //! Fetches the producer state (of producers and sessions) that a new leader needs when the segments
 //! before its own are missing locally: from other brokers, or else from the object store (R43).
+//!
+//! A leader, or a replica that copies a tail, takes the state from the first source that has it:
+//!
+//! 1. Its own files, if it has the previous segment or the file `producer-state`.
+//! 2. A broker that holds the previous segment or replicates the open one. Without either file, a
+//!    replica has the state while the open segment is empty, and from then on until it restarts.
+//! 3. The index of the newest tiered segment, if the previous segment is tiered. While the store is
+//!    down, the partition waits for the store or for a broker with the state.
+//!
+//! The state starts empty if a gap follows the tier end, as after a restore or an unclean recovery.
+//! It also starts empty, with an error in the log, in these cases:
+//!
+//! - The index in the store is corrupt or missing.
+//! - The previous segment has lost its last complete replica (R38).
+//! - A gap follows the previous segment, all brokers keep saying that they lack the state, and no
+//!   replica of the open segment is offline.
 
 use std::time::Duration;
 

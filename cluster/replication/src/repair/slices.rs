@@ -3,6 +3,9 @@
 //! A chunk of 1 MiB occupies a thin line for far longer than an append should wait. All copies from
 //! one broker therefore share a [`SharedDelayLimit`], which sets the size and the number of the
 //! slices in flight. Below feature level 7, chunks are fetched whole.
+//!
+//! A segment's summary, producer state, the tail of a fenced segment and the chunks that replace
+//! corrupt ones are not sliced.
 
 use std::{ops::Range, sync::Arc};
 

@@ -1,4 +1,15 @@
 //! Chooses the nodes to sideline, so that the remaining ones work with each other.
+//!
+//! A cut does not show which of its ends is at fault. Of the sets of nodes that have an end of each
+//! cut, and that leave enough brokers and voters, these are preferred in turn:
+//!
+//! 1. A set that does not contain all running ISR and ELR members of any open segment.
+//! 2. A set with fewer nodes whose disks are well, and then a smaller set.
+//! 3. A set that leaves a gateway.
+//! 4. The nodes that are sidelined already.
+//! 5. A set that also explains the cuts that do not count yet, and those of the recent past.
+//! 6. Gateways rather than brokers, then other nodes rather than the controller, and then higher
+//!    ids.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 

@@ -5,6 +5,9 @@
 //! One large read also fills a line, and ends by itself. So a line counts only if it costs a
 //! replica its place in the ISR, or if a second line of the same broker is full too. And a
 //! producer can fill any line, so the full lines must also move far less than the other lines can.
+//!
+//! Nobody is blamed while a line between other brokers has had lasting delays too, or if there is
+//! no trial to compare with.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -3,6 +3,10 @@
 //!
 //! A full line moves all that it can. Any other line shows that only in a *trial*, in which the node
 //! fills it with large probes for a moment.
+//!
+//! While a node knows of a delay anywhere, it tells the controller in each round how many bytes
+//! have arrived from each peer, and from time to time tries the line to its least delayed peer. The
+//! rates travel on the control lane, so they do not wait behind the work.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -8,6 +8,11 @@
 //!
 //! A judgement decides only where segments are opened and where clients connect. So a wrong one
 //! costs a move, and never a record.
+//!
+//! A probe carries its sender's report, and a node relays to the controller the reports of nodes
+//! that cannot reach it. The answer has the responder's image version, whether the prober is
+//! sidelined in that image, and whether the responder has a controller. So a node whose own
+//! metadata is outdated still learns that it must send its clients away.
 
 mod choice;
 mod full_lines;

@@ -1,6 +1,15 @@
 //! The probes of peers and the timed writes that make up one node's report.
 //!
 //! Time is counted in rounds, so a process that is paused or gets no CPU does not blame its peers.
+//!
+//! A peer is *stuck* once a probe has failed and several rounds have passed without an answer. It
+//! is *delayed* if an answer takes over a round, or if its own probes are missing. Small packets
+//! may pass where large ones do not, so some probes are large: one from time to time, each one
+//! after a failure, and the next ones to both ends of a line that a report newly calls delayed.
+//!
+//! A broker times a synced write of one page when its disk's real work is slow to return. If that
+//! write is slow too, it and the other brokers time one in each round. An idle disk is not written
+//! for this otherwise.
 
 use std::{collections::BTreeMap, time::Duration};
 

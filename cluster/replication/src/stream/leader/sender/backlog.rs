@@ -4,6 +4,10 @@
 //! frame at a time, which is sent in slices as a [`DelayLimit`] allows. Live frames pass between the
 //! slices, so they need not wait even for one large batch. A segment is live again once a frame has
 //! reached its log end. Below feature level 7 there are no slices, and all segments count as live.
+//!
+//! A follower must gain on its leader, or it would never rejoin the ISR. So the backlog is allowed
+//! a longer delay after each period in which it was not sent much faster than it grew, and a
+//! shorter one after any other period.
 
 use std::{collections::VecDeque, time::Duration};
 
