@@ -1,5 +1,10 @@
 //! Under `mainstem.flush=always`, on a real disk: each acknowledgement follows a sync that began after
 //! the bytes of its record were written. Shown by the system calls of the node.
+//!
+//! Concurrent clients write marked records. For every Produce response, PUBACK and PUBREC, the
+//! trace must show a write of the marker, and then a sync of that file which succeeded before the
+//! response was sent. The checker must reject the same trace with its syncs removed, failed, or
+//! moved before the writes.
 
 use std::{net::SocketAddr, path::Path, sync::mpsc, thread, time::Duration};
 

@@ -1,4 +1,7 @@
 //! A record batch as a producer sends it, or as recovery finds it.
+//!
+//! The header must round-trip. An accepted batch can be stamped and recovered, and validated
+//! records can be read. Compacting a stored batch must yield a valid batch.
 
 use bytes::Bytes;
 use mainstem_record::{

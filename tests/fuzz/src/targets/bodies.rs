@@ -1,4 +1,6 @@
 //! What nodes say to each other about segments: the bodies of calls and streams.
+//!
+//! Whatever decodes must encode to the same bytes.
 
 use bytes::Bytes;
 use mainstem_record::{

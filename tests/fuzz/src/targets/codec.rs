@@ -1,4 +1,6 @@
 //! Decompression: the first byte of an input is the codec's id, the rest is compressed.
+//!
+//! Neither the output nor an allocation may exceed the limit, so decompression bombs are rejected.
 
 use mainstem_record::{Codec, CodecError, compress, decompress};
 

@@ -1,5 +1,8 @@
 //! One file of a log: the input takes its place in a directory that a node has left, and then
 //! everything that reads such a directory is let loose on it.
+//!
+//! Reads must return whole batches with increasing offsets. If `verify` finds no corruption, the
+//! node must start and read to the end, unless the file is one that can deceive `verify`.
 
 use std::{path::PathBuf, sync::OnceLock};
 

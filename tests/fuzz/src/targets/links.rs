@@ -1,4 +1,7 @@
 //! What the remote of a link sends.
+//!
+//! The packets must be the same however the bytes are split, and a PUBLISH above the limit must not
+//! be held.
 
 use super::{Target, security::target};
 

@@ -1,4 +1,7 @@
 //! The files that `mainstem import mosquitto` reads besides passwords and ACLs.
+//!
+//! CRLF must change nothing, every message that is named must exist, and errors must name places
+//! that exist.
 
 use mainstem_mosquitto::{parse_conf, parse_database, parse_dynamic_security};
 

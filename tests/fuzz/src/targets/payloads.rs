@@ -1,4 +1,7 @@
 //! Schemas in the three formats, and the payloads that they check and decode.
+//!
+//! A prefix must change no value, Protobuf must survive a round trip, and errors must be short and
+//! name lines that exist.
 
 use std::sync::LazyLock;
 

@@ -2,6 +2,9 @@
 //!
 //! A node runs in virtual time on a pipe. Its nonces are always the same here, so that a proof can
 //! be an input.
+//!
+//! No peer may be admitted without a valid proof. The node must send only valid frames, and keep
+//! serving other peers.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 

@@ -1,4 +1,8 @@
 //! What clients send before they have logged in, key sets, stored users, and Mosquitto's files.
+//!
+//! No SCRAM proof and no JWT signature may pass, and only `allow` of a login service admits. A user
+//! record that decodes must round-trip. An imported file that parses must pass the broker's checks,
+//! and errors must name lines that exist.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use mainstem_broker::security::{Authorizer, ImportedUser, fuzz};

@@ -1,4 +1,7 @@
 //! The objects of tiered storage, which anybody with the bucket's keys can change.
+//!
+//! A manifest that decodes must round-trip, and can be searched and trimmed. Look-ups in an index
+//! must stay inside the segment.
 
 use std::{
     sync::{Arc, OnceLock},

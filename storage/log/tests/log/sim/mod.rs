@@ -12,6 +12,11 @@
 //!   any file but the batches.
 //!
 //! `BROKER_SEED=n` runs one seed, call by call as it was; `BROKER_SEEDS=n` the first n.
+//!
+//! The test also checks that `verify` finds no corruption after a power cut or a kill, and that
+//! recovery reports none that was not injected. After one bit of any file is flipped, the error
+//! must name that file, and the rest must be readable. The test counts how often each kind of fault
+//! took effect, and fails if one never did.
 
 mod copies;
 mod model;

@@ -1,6 +1,21 @@
 //! Clusters of three and five whole nodes, and clients of both protocols, while everything goes wrong:
 //! what was acknowledged is there, once and in order, whoever leads; and when nothing goes wrong any
 //! more, all is well again within a limit. An operator changes the cluster meanwhile.
+//!
+//! Half of the seeds use the default flush policy, and cut the power of all nodes at once. The
+//! others use `interval`, and only one node ever loses power, since more may lose data under that
+//! policy. The test checks that:
+//!
+//! - Every acknowledged record is at its offset with its bytes. Records of idempotent producers and
+//!   QoS 2 messages are stored exactly once and in order, and QoS 1 messages at least once.
+//! - The consumer skips no record, an offset never changes its content, and no acknowledged commit
+//!   is lost. Offsets have a gap only after a dead node was removed (R47).
+//! - The subscriber receives everything in order, and QoS 2 messages once. A new subscriber on any
+//!   node receives the latest retained message in the log.
+//! - The invariants of replication hold at every look (`watch.rs`), and the disks have the segments
+//!   that the metadata says (`placement.rs`).
+//! - After the last fault, every node is ready and all replicas are in sync. Every drain and
+//!   reassignment ends, and leaders and replicas stop moving.
 
 mod clients;
 mod combined;

@@ -1,5 +1,10 @@
 //! Slow disks make a cluster slow, and stop neither its elections nor its early rolls. Each scene
 //! runs a second time without the rule that it is about, and must then fail.
+//!
+//! - Every write and sync of three voters is slow. The leader must stay, commands must commit, and
+//!   segments must roll (R53).
+//! - Their leader is killed. Another must be elected, and stay (R52).
+//! - The only voter is killed, and three brokers go on. No publish may wait long for a roll (R28).
 
 use std::{
     cell::{Cell, RefCell},

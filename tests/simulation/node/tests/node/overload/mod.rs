@@ -3,6 +3,10 @@
 //! All clients begin at once, while the disks are slow. The budget must hold, the work must never
 //! stand still, and every message must arrive in order. The nodes must hold nothing but caches when
 //! the clients have gone, and nothing at all when they have stopped.
+//!
+//! In every other seed a node is also stopped or killed. In the others, no patient client may be
+//! disconnected, no QoS 0 message may be dropped, and a connected client must get each PINGRESP
+//! promptly. A seed fails if its load never fills half of the shares for input and for delivery.
 
 mod budgets;
 mod device;

@@ -5,6 +5,9 @@
 //! majority of the voters and enough replicas work well with each other, every client that follows `/readyz`
 //! is served again within 20 s. Nothing acknowledged is lost or reordered, and every node returns after the
 //! fault. A cluster whose nodes are all alike sidelines nobody.
+//!
+//! Once those 20 s are over, no client may wait long again while the fault lasts. With
+//! `mainstem.sideline.enable=false`, a cut and a slow disk must each fail these checks.
 
 mod client;
 mod cluster;

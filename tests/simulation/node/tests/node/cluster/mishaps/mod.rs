@@ -1,5 +1,9 @@
 //! The faults and clients of the cluster test, with a client that moves between the nodes, and
 //! subscribers of retained messages. Meanwhile each mishap happens once, one after another.
+//!
+//! The moving client changes its node with publishes in flight and never repeats one, and the log
+//! must have its publishes in order. Each subscriber must end with the retained values, whether it
+//! runs through all faults or subscribes just as a value is replaced.
 
 mod disks;
 pub(super) mod replicas;

@@ -1,4 +1,7 @@
 //! A node that stalls with publishes in hand, while their client moves on.
+//!
+//! The node is paused, with its packets held, until the client has published a newer value
+//! elsewhere.
 
 use std::time::Duration;
 

@@ -1,5 +1,19 @@
 //! Tiered topics under the faults of the cluster test and those of the store: no record is lost between
 //! the brokers and the store, and nothing is left behind in either.
+//!
+//! Half of the seeds run the plain workload and half the transactional one, each with its own
+//! checks. In every third seed the clients use only two gateways. The test also checks that:
+//!
+//! - At every change of the metadata or the store, the committed manifest covers all offsets from
+//!   the log start to the local start, and every object that it names exists and was stored intact.
+//!   No key but `store.json` is written twice.
+//! - Every read returns exactly the records of its range. No reader is told of damage, or gets
+//!   OFFSET_OUT_OF_RANGE at or above the log start. Total retention deletes neither too much nor
+//!   too little.
+//! - While only the store is down, writes of both protocols are acknowledged.
+//! - After the faults, every sealed segment is tiered, local retention holds, and no broker keeps a
+//!   dropped file outside its trash. The store holds only what the manifests name, except for an
+//!   object that appeared more than a sweep interval after its topic was deleted.
 
 mod audit;
 mod clients;

@@ -1,5 +1,7 @@
 //! One node with a `file://` store on its own disk loses power before each change of that disk, from
 //! the first upload of a topic to the deletion of its first pack.
+//!
+//! Every record must stay readable, and every leftover must be swept.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -1,4 +1,6 @@
 //! Bit rot in a committed pack, while the brokers still have its segments.
+//!
+//! A node must report it, and the brokers may drop the segment only once it is uploaded again.
 
 use std::time::Duration;
 

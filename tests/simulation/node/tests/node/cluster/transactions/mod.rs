@@ -1,6 +1,17 @@
 //! Transactional producers of both transaction versions, and `read_committed` consumers of both
 //! protocols, under the faults of the cluster test: no write is lost, torn or duplicated, and none that
 //! was aborted is read.
+//!
+//! The producers write across two topics. They commit, abort or abandon their transactions, and
+//! leave the last one open to time out. The test checks that:
+//!
+//! - Every transaction whose commit was acknowledged is read, each record once and in order.
+//! - No record is read of a transaction for which no commit was sent.
+//! - A transaction whose commit failed is read in both topics or in neither.
+//! - The consumers read the same records as one that starts afterwards. So does the subscriber, at
+//!   least once and in order.
+//! - The group's stable offset is that of the last transaction that committed one and is read.
+//! - Every transaction ends, so the last stable offset reaches the high watermark.
 
 pub(super) mod reader;
 mod writer;
