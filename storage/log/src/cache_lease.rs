@@ -3,6 +3,10 @@
 //!
 //! Each cache has a fixed part of that memory, so a cache that nobody uses any more cannot starve a
 //! busy one. A cache evicts down to its limit whenever it inserts, and at a periodic tick.
+//!
+//! A cache of indexes or chunks keeps its newest entry even if that is larger than the limit. A
+//! batch is copied when it would otherwise keep a much larger buffer in memory, such as a request,
+//! a frame from the leader or a download.
 
 use mainstem_env::{Memory, MemoryKind, MemoryLease};
 

@@ -8,6 +8,9 @@
 //!
 //! No thread waits for a file that another thread is writing or syncing. So a pool with fewer
 //! places than there are such threads holds one file for each of them.
+//!
+//! A file that is synced already is closed first. A full pool also frees a few more places in the
+//! background.
 
 use std::{
     collections::BTreeMap,

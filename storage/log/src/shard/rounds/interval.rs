@@ -5,6 +5,9 @@
 //! write starts the timer, and partitions that are written later join it, which only brings their
 //! syncs forward. If several of the partitions have little to sync, one journal record serves them
 //! all. The other partitions are synced in place.
+//!
+//! The syncs for `mainstem.flush.interval.bytes`, a seal and a recovery point are always in place.
+//! With `mainstem.journal.bytes=0`, each partition has its own timer.
 
 use std::{
     cmp::Reverse,
