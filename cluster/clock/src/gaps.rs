@@ -4,6 +4,13 @@
 //! nodes close their connections to a silent node, though. So whenever a connection to another node
 //! begins or ends, this node compares the clocks, and work that needs the time waits for the result.
 //! Nothing is sent on a new connection before that wait has begun.
+//!
+//! The comparison takes one round trip if a majority of the voters answers and no node is ahead.
+//! Otherwise the node waits for every answer, up to a limit. If most of the other running nodes
+//! that answer are well ahead, the node takes their time. That needs no majority of the voters or
+//! of the hosts, because a pause only ever leaves a node behind. If no node answers, the node goes
+//! on with its own time, and compares again as soon as a connection begins. A single node never
+//! waits.
 
 use std::{
     sync::{
