@@ -1,5 +1,7 @@
 //! A link maintains the connection to one node on one lane. The link dials on first use and redials
 //! whenever the connection is lost, so that callers know at once whether the node is reachable.
+//!
+//! An incoming connection from the node ends the backoff.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 

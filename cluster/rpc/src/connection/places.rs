@@ -5,6 +5,11 @@
 //! place that becomes free. So the calls that may wait share a part of the places, in their order
 //! of arrival. A place is taken until the answer arrives, because the listener runs a handler to
 //! its end even if the caller has left.
+//!
+//! Half of the places belong to forwarded appends, which wait in their forwarding queues. The calls
+//! that may wait are those of `call_when_free`: remote reads, end offsets, segment copies,
+//! transactions and queries. A few places are left to probes and all other calls, which get Busy at
+//! once.
 
 use std::sync::Arc;
 

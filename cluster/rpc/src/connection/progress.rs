@@ -11,6 +11,11 @@
 //! - The Pong to a Ping is queued behind all finished answers. So a call whose timeout has passed
 //!   sends a Ping, and fails when the Pong arrives before the answer, or when no bytes arrive for
 //!   the length of the timeout.
+//!
+//! So a call waits for as long as bytes move. If its handler hangs, the call fails after the
+//! timeout and one round trip, which includes the queues of a full line. If the peer is dead or
+//! paused, the call fails one timeout after its start or after the last received byte, or when the
+//! connection is closed as silent.
 
 use std::{
     sync::{
