@@ -9,6 +9,11 @@
 //! a hole between two segments, and a missing segment that is recorded as synced. The check cannot
 //! detect the loss of a partition's first segments, or of a whole partition.
 //!
+//! Before a file is reported as missing, the partition is listed again, and `checkpoint` and the
+//! journals are read again. If a write of `checkpoint` has failed, the check goes by
+//! `checkpoint.tmp`, and if that is incomplete, a missing segment is only a note. An unusable
+//! `.snap` is only a note too, because small ones are not synced and a power loss may tear them.
+//!
 //! Everything here blocks.
 
 mod bit_rot;
