@@ -4,6 +4,9 @@
 //! repeat or follows a step of the sender's clock, and its sequence number cannot prove which. So its
 //! timestamp decides: the message gets names unless the sender may have used other aliases at that time.
 //! Data that is not older than the birth can lie in such a time too, and `replay.rs` then decides.
+//!
+//! A birth that keeps all former declarations does not widen that time. A checkpoint stores only
+//! its end, so the next leader takes it to begin at 0.
 
 /// The timestamps of a sender's data, by the aliases that the data had.
 #[derive(Debug, Default, Clone, Copy)]

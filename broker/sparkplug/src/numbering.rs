@@ -7,6 +7,10 @@
 //! A resent message is out of turn too, but is no gap. A recent one is known by its checksum. An older
 //! one looks like the data after a lost birth and a step back of the clock, so it is *doubtful*: it
 //! gets no names, and the next message with a later timestamp shows whether there was a gap.
+//!
+//! Commands, an edge node's death and payloads without `seq` do not count, and an edge node's birth
+//! begins the numbers anew. A checkpoint has only the last checksum. So the next leader takes
+//! earlier duplicates for doubtful, and a resent birth of a device for a gap.
 
 use mainstem_payload::wire::Wire;
 

@@ -4,6 +4,8 @@
 //! The nodes that accept messages have different clocks, and see a clock step at different moments.
 //! So the log decides the order of messages with the same topic and the same delay: no such message
 //! is due before an earlier one.
+//!
+//! Every node has these tables. A message takes about 200 bytes here beyond what the limit counts.
 
 use std::{
     collections::BTreeMap,

@@ -5,6 +5,10 @@
 //! replaces it. The leader stores all such entries when a reader may need one of them, and before
 //! the mark moves. So after a crash, the scan from the mark finds their records, which nothing
 //! deletes until the mark has passed them.
+//!
+//! Retention, compaction, `DeleteRecords` and the disk share therefore first have the mark moved
+//! past what they delete, unless a disk is full. A backup can do without these entries if they
+//! cannot be stored.
 
 use std::{
     collections::BTreeMap,

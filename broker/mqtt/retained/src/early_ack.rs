@@ -8,6 +8,14 @@
 //! - A reader that must see every acknowledged message waits for the entries that it may need. If
 //!   an entry cannot be stored, the reader gets no message of that topic, and never the previous one.
 //! - Nothing deletes a record that the scan has not passed, not even on a full disk.
+//!
+//! The readers that wait are subscriptions, the admin API, links, late wills and backups. Only the
+//! count of retained messages lags. On a full disk, retention still deletes the segments before an
+//! unscanned record, which makes room for its entry.
+//!
+//! The acknowledgement still waits for the entry in a cluster, on a topic whose flush policy has
+//! not synced the record, for a Sparkplug birth, and for a publish of the admin API, a link, a will
+//! or a delayed message.
 
 use std::{
     collections::BTreeMap,

@@ -3,6 +3,11 @@
 //! An offline session is only a cursor in the log, so counting its messages takes a look-up in the
 //! index of MQTT topics. That is too slow for a request that covers a fleet. Each node therefore
 //! counts its offline sessions in a paced background pass, and a request adds up the last results.
+//!
+//! The pass leaves out dormant sessions, and reads nothing from the object store. It keeps no
+//! decoded batches either, which would fill the cache of every node that has offline sessions, and
+//! would help only a fleet that returns at that moment. A session's messages in flight count too,
+//! because those are sent again.
 
 use std::{sync::Arc, time::Duration};
 

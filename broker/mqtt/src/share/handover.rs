@@ -12,6 +12,10 @@
 //! checkpoint does not count as done. A parked group admits no member, and the next admission first
 //! stores a checkpoint without the mark. That holds for the next coordinator, and for the same one
 //! if the roll fails.
+//!
+//! The roll waits only briefly for that checkpoint, and then proceeds without it. If no member
+//! joins soon after a hand-over, the group counts as having been offline, and skips the QoS 0
+//! messages of that time.
 
 use std::{
     collections::BTreeMap,

@@ -2,6 +2,11 @@
 //!
 //! The leader of `__mqtt_sparkplug` follows all partitions that hold such messages. The next leader
 //! continues from the last checkpoint, and so does not need the births in the log.
+//!
+//! Without a cursor, the decoder starts at the oldest records and knows no earlier birth. Backups
+//! omit `__mqtt_sparkplug`, so a restored cluster decodes its history again. Before it appends, the
+//! decoder marks its output topic in the metadata, so that every node applies the Denies on the
+//! sources to that topic, whatever the node's configuration says.
 
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
 

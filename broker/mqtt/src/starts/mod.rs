@@ -2,6 +2,12 @@
 //! every acknowledged publish and below every later one, except that open transactions are
 //! delivered whole. The local replica answers where it can, and the leader is asked otherwise. All
 //! partitions are asked for at the same time, so that those of one leader share a request.
+//!
+//! A filter without wildcards depends only on the partition of its topic. But Kafka producers may
+//! write that topic to other partitions, and an undecided first level may still go to the overflow
+//! topic. Those leaders get only a short wait. Without an answer, the subscription starts at the
+//! end that this node knows, or else at the beginning of the active segment. It fails instead if a
+//! change of routes or of the partition count may have left publishes of its topic there.
 
 mod retained;
 

@@ -1,4 +1,8 @@
 //! The wait until a node knows the retained messages of some filters.
+//!
+//! A first level that is still unused may have gone to the overflow topic at another node. So the
+//! node confirms with the metadata quorum that it has not, and waits for that topic too if the
+//! check fails, or once levels go there unrecorded.
 
 use std::collections::BTreeSet;
 

@@ -7,6 +7,11 @@
 //!
 //! All deadlines share one timer, which is reset only when it has fired or an earlier deadline
 //! appears. So activity costs only a timestamp.
+//!
+//! Unless `mqtt.write.stall.ms` is set, a stall is extended step by step up to the keep alive's
+//! limit, for as long as the session delays no other client. Because of the probes, a stalled
+//! client may be closed a few seconds late. Neither limit runs while the node pauses the client's
+//! input.
 
 use std::{
     future::poll_fn,

@@ -10,6 +10,8 @@
 //!   A turn covers the whole rest of a packet, so its holder never waits again before the packet is
 //!   stored. The oldest request may overdraw the share, so incomplete packets cannot deadlock.
 //! - The turns of heavy publishers are large requests, which the share lets smaller ones pass.
+//!
+//! A QoS 0 publish has no answer, and counts until the log's queue has taken it.
 
 use std::{
     pin::Pin,

@@ -9,6 +9,16 @@
 //! *partial* answer lists the keys of the omitted records ([`Omitted`]), and each reader compares
 //! those keys with its present filters (I-MQTT-14). A reader that may want an omitted record reads
 //! from a replica.
+//!
+//! A dispatcher compares all filters of its node, while it holds the locks under which they change.
+//! A read with filters compares its own, and any other read never gets a partial answer.
+//! Transaction markers are omitted too. So at `read_committed`, an answer with transactional
+//! records is read again from a replica, which knows their outcome.
+//!
+//! A tail asks for all records if a filter covers the whole topic, if the node's filters have too
+//! many shapes, if a link or a gateway's Kafka consumer reads the partition, or if a read has just
+//! needed omitted records. A leader holds an answer without wanted records for a moment, so the
+//! node's end offsets may lag by that time.
 
 mod keys;
 mod selection;

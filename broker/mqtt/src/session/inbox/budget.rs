@@ -7,6 +7,14 @@
 //!
 //! That last quarter is the *reserve* for in-flight windows. It has an account of its own, so the
 //! bytes that wait for one client never narrow the window of another.
+//!
+//! A client that has acknowledged nothing, or that has become silent, keeps to the first half of
+//! the reserve. The others may use all of it, and whatever the share has to spare. So paused
+//! readers cannot keep a new collector from getting its window after its first flush.
+//!
+//! Clients that do not read cannot each get a copy of a large message, because they keep their
+//! places in the lane. The price is that other clients can wait behind them until their write stall
+//! closes them.
 
 use std::sync::{
     Arc,

@@ -3,6 +3,10 @@
 //! A client that does not read must not hold the node's memory. The client must still get the same
 //! messages when it reads again, even if the subscriptions have changed by then. So the client's
 //! entries become 16-byte references to the records, and the messages are read again by offset.
+//!
+//! The queue accepts nothing new until then. A record that retention or compaction has removed
+//! meanwhile is counted as dropped. `$SYS` messages, retained messages and those of shared
+//! subscriptions are not evicted.
 
 use std::{collections::VecDeque, sync::Arc};
 

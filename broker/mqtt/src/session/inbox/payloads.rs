@@ -2,6 +2,9 @@
 //!
 //! Live messages, retained messages and reads from a cache share their payloads among sessions. A
 //! payload is recognised by its address, whichever way it has come.
+//!
+//! The charge lasts until the last of their sockets has taken the payload. The payload still counts
+//! in full for each session's own limits.
 
 use std::sync::{Arc, Weak};
 

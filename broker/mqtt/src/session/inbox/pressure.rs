@@ -3,6 +3,10 @@
 //!
 //! A session that waits in a lane has empty queues, and is woken by its grant. Every other session
 //! that waits for memory is woken by the next round of relief.
+//!
+//! An excused session sheds no QoS 0, is no slow consumer, and skips only the messages that were
+//! too old before. That lasts until it has caught up, or until its lag has doubled without
+//! pressure.
 
 use std::{
     pin::Pin,

@@ -13,6 +13,10 @@
 //! No slot is freed by a timer, because all claims are slow on a starved node. Instead, each
 //! partition has its own share of the slots, so a slow partition delays only its own clients. A
 //! CONNECT frees its slot when it has to wait for a takeover.
+//!
+//! After another node's release, a CONNECT waits for a slot again, behind at most one share of new
+//! CONNECTs. After a takeover at this node it needs none, because the node owns the session. A
+//! CONNECT that writes no claim, for a session that ends with the connection, takes no slot at all.
 
 use std::{
     collections::{HashMap, VecDeque},

@@ -1,6 +1,10 @@
 //! Recovers a session whose positions have failed a check. The connection ends as a lost one does,
 //! so its will fires. The stored positions are reloaded when the session is stored as offline, or
 //! else before the next connection resumes the session.
+//!
+//! The reload replaces the positions, the messages in flight and the subscriptions. The client's
+//! unreleased QoS 2 publishes stay in memory. Until a reload succeeds, each CONNECT tries again and
+//! is rejected as unavailable.
 
 use mainstem_env::BoxFuture;
 

@@ -9,6 +9,12 @@
 //! MQTT_WILLS call   version, 0, partition, topic, time of the loss, item   -> version, outcome
 //!                   version, 1, incarnation                                -> version, [time of its loss]
 //! ```
+//!
+//! The leader locks the record's key against other retained publishes, waits until the earlier ones
+//! have their entries, and reads the topic's value or its recent deletion. It enqueues the will and
+//! the repeat as one batch, which no failover can split, and then releases the key. A last value
+//! without RETAIN takes no lock. In such a topic the log watches the key instead, and rejects the
+//! batch if the key has a newer record. The leader then starts again.
 
 use std::{
     collections::BTreeSet,

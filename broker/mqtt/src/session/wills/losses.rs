@@ -2,6 +2,17 @@
 //!
 //! Programs reconnect within milliseconds of a crash, long before their node is fenced. So a loss
 //! is dated by the node's last sign of life, and the estimate errs towards the past.
+//!
+//! A stored will names the incarnation that has its connection. The session's next owner replaces
+//! that by the time of the loss, so every later owner uses the first loss. That time depends on
+//! what the will's node did:
+//!
+//! - It crashed, hung or was cut off: the last bytes that the next owner had from it. A next owner
+//!   that has never heard it asks the other nodes.
+//! - It was heard by no running node, as a single node that was killed: the next owner's start.
+//! - It closed the connection because it stopped, was drained or could not serve: the close.
+//! - It found the connection ended during an outage of its own, or just after one: the start of
+//!   that outage.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

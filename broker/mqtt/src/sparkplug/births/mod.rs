@@ -12,6 +12,9 @@
 //!   former.rs   the proof by former births, and the node's cache for it
 //!   reads.rs    the bounded reads of all four
 //! ```
+//!
+//! Unlike the decoder, this search notices a rebirth that a Kafka producer wrote only while that
+//! record is stored.
 
 mod former;
 mod gaps;

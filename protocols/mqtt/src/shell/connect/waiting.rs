@@ -3,6 +3,10 @@
 //! The wait has no time limit, so the login may be revoked meanwhile, the node may begin to drain,
 //! and the client may leave. The broker polls [`Waiter::rejected`] during the wait and once more at
 //! its end, and never for a CONNECT that does not wait.
+//!
+//! A CONNECT that is already claiming its session is not rejected. It gets its CONNACK, and is
+//! closed before any packet is served. A waiting CONNECT holds no memory for logins: it has dropped
+//! its password and its user properties, and keeps only the will, as its session does later.
 
 use std::{
     future::poll_fn,

@@ -4,6 +4,9 @@
 //! connection. If the session still held that id, the new message would be acknowledged as a repeat
 //! and dropped. So the connection looks ahead in its input, and reports each PUBREL to the session.
 //! The packets stay in the input, and are handled in their order if the connection gets that far.
+//!
+//! The other packets there need no such care. Without a PUBACK, PUBREC or PUBCOMP the broker
+//! repeats its own packet, and a SUBSCRIBE or UNSUBSCRIBE has not been acknowledged.
 
 use std::{
     future::poll_fn,
