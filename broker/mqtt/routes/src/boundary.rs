@@ -5,6 +5,10 @@
 //!
 //! From feature level 3, the change is settled only once every live node has applied the change,
 //! and each end offset is committed and [fenced](super::fence).
+//!
+//! The metadata has room for a limited number of end offsets. A repartition whose earlier records
+//! are deleted is dropped when any topic next gains partitions, and a removed route without stored
+//! records is dropped when a new route finds the list full.
 
 use std::{
     sync::{Arc, Weak},

@@ -6,6 +6,9 @@
 //! order. The first publish that finds the topic closed adds the closure, and the first publish
 //! that finds the topic open again removes the closure. A topic that only `mqtt.access=auto` closes
 //! gets no closure, because its publishes are rejected.
+//!
+//! Both of those publishes wait for the leaders of both Kafka topics. A closure that has begun
+//! lasts until the topic is opened.
 
 use std::sync::Arc;
 

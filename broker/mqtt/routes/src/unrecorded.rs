@@ -5,6 +5,9 @@
 //! The overflow topic itself is then the evidence. A level gets its own Kafka topic only if the
 //! overflow topic has no publish of the level, so that no subscriber has to read one MQTT topic
 //! from two partitions. Otherwise only an explicitly created topic takes the level, by a move.
+//!
+//! A publish that is in flight as its level gets a Kafka topic is either found by the search or
+//! routed again. At QoS 0 it can be dropped instead, and is counted as `shed`.
 
 use std::{ops::ControlFlow, sync::Arc};
 
