@@ -1,6 +1,12 @@
 //! The state that operators see of a link. A slow line must not look like a stall, and a dead line
 //! must not look connected. This module derives the state from the reports of the link's attempts
 //! and transport, and does no I/O.
+//!
+//! An outbound message is in transit while the socket takes its bytes, and then for as long as a
+//! slow line needs to empty the buffers behind the socket. The transit ends as soon as the remote
+//! has answered a ping or a message that was sent behind it, so answered pings are no progress.
+//! Arriving bytes count if they belong to a Kafka response, or to a large MQTT message that is
+//! ahead of an acknowledgement.
 
 use std::time::Duration;
 

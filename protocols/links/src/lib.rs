@@ -14,14 +14,14 @@
 //!   rewind.rs      sending records again                    scan.rs    reads that move no position
 //!   times/         the true age of a record, despite power cuts
 //!
-//!   log ─► feeds.rs, decode.rs ─► outbox.rs ─► mqtt/ or kafka/ ─► remote
+//!   log ─► feeds.rs, decode.rs ─► outbox/  ──► mqtt/ or kafka/ ─► remote
 //!                                  ▲ ▲ ▲ acknowledgements ◄────────────┘
 //!           refill.rs ─────────────┘ └─► set_aside/
 //! ```
 //!
 //! Invariants:
 //! - I-LINK-1: a position passes only records that the remote has acknowledged, that are set aside durably,
-//!   or that are skipped and counted (`outbox.rs`).
+//!   or that are skipped and counted (`outbox/`).
 //! - I-LINK-2: each connection sends from the first unacknowledged record on, in the order of each partition.
 //! - I-LINK-3: an inbound message is acknowledged only when it is durable here, in its topic or set aside,
 //!   or when it is skipped and counted (`mqtt/inbound.rs`).

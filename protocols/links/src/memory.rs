@@ -4,6 +4,8 @@
 //! memory back. Instead, half of the share is divided evenly among the directions of all links. A
 //! direction may exceed its part while all links together hold less than the other half. A direction
 //! that holds nothing may always take [`STEP_BYTES_MIN`], or one record of any size.
+//!
+//! One batch of a Kafka remote, and one page of retained messages, are read whole.
 
 use mainstem_broker::LinkNode;
 use mainstem_env::{MemoryKind, MemoryLease};

@@ -4,6 +4,9 @@
 //! a checkpoint with earlier positions, from which the link starts again. The same checkpoint has
 //! the former positions, so that every later run knows which records it sends for the second time,
 //! and [marks](mainstem_broker_mapping::resent) them (I-LINK-7).
+//!
+//! Such a record brings the remote no value. So it counts as sent for a refill, and for the
+//! conflicts of two-way topics.
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 

@@ -1,5 +1,8 @@
 //! The ways in which a link's position can be found to skip records. A link with such a position
 //! stores no further checkpoint, and starts again from the stored one.
+//!
+//! No check compares a position with the log or with the remote, so a stored position always
+//! passes. Inbound MQTT has no check, because its position is in the remote's session.
 
 use std::fmt;
 

@@ -8,6 +8,9 @@
 //! `__mqtt_sessions` are written together every [`WRITE_INTERVAL`]. A connection that ends before
 //! then has its report written with the offline session. A failed write is not retried, because the
 //! link reports again.
+//!
+//! Each node checks the limit of sites against its own copy, so reports that arrive at several
+//! nodes at once can exceed it a little.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

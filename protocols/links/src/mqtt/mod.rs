@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   frames.rs         bytes to packets, within a limit    outbound.rs  publishes, and what follows from answers
-//!   login.rs          the address, and CONNECT            window.rs    the order within each topic
+//!   login.rs          the address, and CONNECT            window/      the order within each topic
 //!   subscriptions.rs  `--in` at the remote                flights.rs   packet ids and deadlines
 //!   connection.rs     the loop of one connection          throttle.rs  the rate that the remote takes
 //!   inbound.rs        storing what the remote sends       encode.rs    topics and properties

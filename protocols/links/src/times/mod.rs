@@ -12,6 +12,12 @@
 //! ```
 //!
 //! This file feeds them with the node's clock and metadata.
+//!
+//! A cluster has restarted if none of the checkpoint's brokers runs in the same incarnation, so a
+//! link that moves to another node stays in its run. A restart ends every segment, and the
+//! checkpoint keeps those ends until the positions have passed them. The remote's uptime measures
+//! the time while its process runs on, so a step of its clock changes nothing. The passing of time
+//! causes no checkpoint, but each contact does.
 
 mod format;
 mod history;

@@ -3,6 +3,9 @@
 //! No clock of a machine shows a power cut or a pause for certain, so each end learns of them from
 //! the other's. The handshake has a first reading. Later ones are a PUBLISH at QoS 0 to
 //! `$link/clock`, without properties, whose payload is `ask` or `answer` and the sender's reading.
+//!
+//! The remote asks back before it answers a link's question, so that both ends learn of a pause in
+//! the same order.
 
 use std::{fmt, str};
 

@@ -8,6 +8,8 @@
 //! the answer. The sender reads its clock after the question was sent. A reading that is earlier
 //! than that proves a pause, and gives its length. If the answer takes too long, the messages pass
 //! as late, and have the jump as their uncertainty.
+//!
+//! A message that is in the sender's socket during a pause is dated late by that pause.
 
 use std::{collections::VecDeque, time::Duration};
 
