@@ -1,4 +1,7 @@
 //! A node's report of its compared settings, and the differences between the nodes' reports.
+//!
+//! The values are tags that are keyed with `cluster.secret`. A node with `cluster.second.secret`
+//! sends a second set under that key, and the reader takes the set that matches its own secret.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -5,6 +5,11 @@
 //! makes a device a suspect, because the device may have recovered at another node;
 //! `operator/trouble` decides. Each kind of incident has its own table and bound, so that failed
 //! logins, which anyone can cause, evict nothing else. No other lock is taken under a table's lock.
+//!
+//! The tables are lost when their node stops. Without presence, that node's clean sessions then do
+//! not count as lost, and an earlier loss at another node can reappear. With presence, a new leader
+//! of `mqtt.presence` reads the losses again, even those whose sessions were deleted, except those
+//! of a user that has a permanent ban.
 
 mod table;
 mod window;

@@ -3,6 +3,9 @@
 //! The caller plans, and a node only disconnects the clients of one short step. So nothing moves once
 //! the caller is gone. A second caller would miss the clients that are between two nodes, and would
 //! move too many. Each step therefore renews a lease at the available broker with the lowest id.
+//!
+//! That broker keeps the lease in memory. If the broker changes, two runs can overlap for a step,
+//! and the one that loses the lease fails.
 
 use std::{sync::Arc, time::Duration};
 

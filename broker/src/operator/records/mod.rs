@@ -6,6 +6,10 @@
 //!
 //! Searches ([`probe`]) and summaries ([`tally`]) are reads of the same kind. Each page does a
 //! bounded amount of work, so a caller cancels a search by not requesting the next page.
+//!
+//! The progress of a search counts offsets, so it is too high after compaction. A live read by
+//! filter gets the topics that it selects only later from their start. A partition that has no
+//! leader at `latest` begins at the end that it has when it returns.
 
 mod condition;
 mod cursor;

@@ -8,6 +8,11 @@
 //! rises. Mount points cannot change while a node runs, so each incarnation is asked only until it
 //! has answered. Both bodies of the call carry all that the sender has heard, which tells a restarted
 //! node about the nodes that are down.
+//!
+//! A gateway's record stays after the gateway has left, while it has a template that no present
+//! node has. Once the level has risen, a node also records what it has heard of nodes without a
+//! record. A broker that is down, and of which nothing is known, then fails closed: no Allow of a
+//! token counts, and each Deny covers all topics.
 
 mod record;
 

@@ -2,6 +2,10 @@
 //!
 //! A disconnected client chooses its next node itself, after a pause of its own. The plan therefore
 //! counts such clients as on their way, and corrects itself by each new count of the nodes' clients.
+//!
+//! No node counts a client that is on its way. The plan adds those clients to the total, because
+//! the average would otherwise fall with each step, and too many clients would move. If a load
+//! balancer sends moved clients to full nodes, more clients move than were planned.
 
 use std::cmp::Reverse;
 
