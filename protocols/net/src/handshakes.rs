@@ -5,6 +5,9 @@
 //! wait for only a few steps, however many handshakes there are, and an otherwise idle node still
 //! gives its handshakes all the turns that it can run. A handshake that waits for its peer has no
 //! turn, and no place in the queue.
+//!
+//! Slow steps, as with a large RSA key, use at most half of the cores that are not hashing. Before
+//! such a step, the worker hands its other tasks to a spare thread.
 
 mod gate;
 #[cfg(test)]

@@ -5,6 +5,9 @@
 //!
 //! The hashing thread itself remembers a right password, as a keyed tag that is bound to the user's
 //! present record. So a hash that finishes after its client has left still serves the next attempt.
+//!
+//! The key of those tags exists only in the process. A login with a remembered password replaces an
+//! imported hash in the background.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 

@@ -2,6 +2,9 @@
 //!
 //! An unknown rule is an error and is never skipped, because it might be the rule that restricts
 //! access.
+//!
+//! An unknown key fails the login too, even `priority`, because only its place orders a rule. So
+//! does an unknown placeholder, or a topic that begins with a prefix such as `$share`.
 
 use mainstem_broker_core::{LoginRights, LoginRule};
 use mainstem_broker_mapping::{filter, topic};

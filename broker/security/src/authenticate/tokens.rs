@@ -3,6 +3,9 @@
 //! A JWKS file is read at startup, which fails if the file has no usable key. A JWKS server is
 //! asked in the background, so that the start does not depend on the server. Any set that can be
 //! parsed replaces the keys.
+//!
+//! A token that no key verifies reloads the set. Until the node has keys, it answers tokens as a
+//! busy server does. A server's redirects are followed, but never from HTTPS to HTTP.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 

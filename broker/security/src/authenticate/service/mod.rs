@@ -6,6 +6,8 @@
 //!
 //! Only valid answers are cached. The checks of stored users share nothing with this module, so a
 //! service that hangs does not delay them.
+//!
+//! A call follows no redirect, uses no proxy, and is repeated once if a kept connection fails.
 
 mod answer;
 mod cache;
