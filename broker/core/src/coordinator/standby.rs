@@ -1,5 +1,8 @@
 //! Keeps a coordinator's takeover short. A follower replays the local replica of a coordinator's
 //! partition as the records are committed, so a new leader only has to read the tail.
+//!
+//! A standby starts again from the beginning if compaction has passed its position, or an unclean
+//! recovery has taken records back.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -1,6 +1,9 @@
 //! A stored position that leaves out an open record loses that record at the next failover. The
 //! ledger counts records as they are acquired and finished, apart from the maps from which it
 //! builds a position. So a position that names each counted record once upholds I-SHARE-1.
+//!
+//! The check does not compare offsets with the log, because restores, retention and resets can
+//! leave a valid position outside it.
 
 use mainstem_record::{Offset, PartitionId};
 

@@ -1,5 +1,8 @@
 //! The server-side assignors. Each gives every partition of a subscribed topic to exactly one of the
 //! topic's subscribers.
+//!
+//! `uniform` balances the partitions of all topics and moves few, while `range` keeps topics with
+//! equal partition counts co-partitioned.
 
 #[cfg(test)]
 mod tests;
