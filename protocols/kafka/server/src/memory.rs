@@ -8,6 +8,11 @@
 //! 2. The pool, which is most of the share.
 //! 3. The reserve, which large and pipelined requests cannot use up.
 //! 4. The overdraft, which carries one request of any size.
+//!
+//! A request that is larger than the free pool therefore waits for the holder of the overdraft,
+//! even if that client sends slowly. Parked fetches hold at most half of the pool and half of the
+//! reserve. Beyond that, a fetch is answered without waiting. If it has found no records, its
+//! connection is then not read for a moment.
 
 use std::sync::Arc;
 

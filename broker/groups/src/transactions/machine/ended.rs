@@ -1,5 +1,9 @@
 //! A leader that has lost a marker must learn the transaction's outcome. So the state of each id
 //! records the offsets and outcome of the last ended transaction in each partition.
+//!
+//! No outcome is kept for a marker whose response was lost. A producer of transaction version 1
+//! keeps its epoch between transactions. Once an outcome of that epoch is missing, its open
+//! transaction cannot be told from a hanging one, so the leader aborts either and raises the alert.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
