@@ -10,6 +10,9 @@
 //! That rule is not enough if the partition has moved back since, or if the gateways share an
 //! address. So a connection that is older than the last change of gateways is admitted only while
 //! no other connection with the same client id has written since the older connection's generation.
+//!
+//! The gateway closes a connection that is rejected for its age. So producers that share a client
+//! id and a partition reconnect once when a gateway joins, leaves or returns.
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 
