@@ -4,6 +4,9 @@
 //! the pack's id XOR a **tag**, which identifies the source: a compacted segment, or offsets that
 //! were never compacted. The records of either source never change, so a later backup reuses the
 //! pack as long as the partition has the same tag at those offsets.
+//!
+//! A partition is therefore sent again from where compaction or repacking has rewritten it, or
+//! where a transaction was open. Small packs are merged.
 
 use std::{
     cmp::Ordering,
