@@ -13,8 +13,6 @@ from . import SiteError, markdown
 
 HOME = "README.md"
 INDEX = "docs/README.md"
-# These pages only forward the links in the alerts of release 0.2.0, which do not name the site.
-FORWARDERS = {"docs/monitoring.md", "docs/operations.md", "docs/security.md", "docs/tiering.md"}
 
 
 @dataclass
@@ -56,7 +54,7 @@ def chapters(root: Path) -> list[Chapter]:
             add(page, part, 0)
 
     pages = {path.relative_to(root).as_posix() for path in (root / "docs").rglob("*.md")}
-    if missing := sorted(pages - listed - FORWARDERS):
+    if missing := sorted(pages - listed):
         advice = f"is not in the contents: link to it from {INDEX}, or from the README.md of its directory"
         raise SiteError("\n".join(f"{page} {advice}" for page in missing))
 

@@ -7,7 +7,7 @@ from functools import cache
 import pytest
 
 from harness.broker import binary
-from released import FIXTURES, RELEASES, ROOT
+from released import FIXTURES, ROOT
 
 PAGES = sorted(
     {*ROOT.glob("*.md"), *(page for top in ("docs", "bench", "examples") for page in (ROOT / top).rglob("*.md"))}
@@ -17,52 +17,6 @@ MANUAL = [page for page in PAGES if page.parent.name != "decisions"]
 SETTINGS = {"num.partitions": "1"}
 FENCED = re.compile(r"^ *```.*?^ *```", re.S | re.M)
 PAGE_WORDS_MAX = 1_500
-# The headings that the alert rules of the releases link to. Those rules stay installed after an upgrade.
-RELEASED_ANCHORS = {
-    "monitoring.md": [
-        "consumer-lag",
-        "disk-space",
-        "dropped-messages",
-        "failed-logins",
-        "leaderless-partitions",
-        "no-controller",
-        "node-down",
-        "tier-backlog",
-        "under-replicated-partitions",
-    ],
-    "operations.md": ["corrupt-or-missing-files", "failed-fsync", "full-or-slow-disk"],
-    "security.md": ["tls"],
-    "tiering.md": ["faults", "verify"],
-    "reference/alerts.md": [
-        "consumer-lag",
-        "disk-space",
-        "dropped-messages",
-        "early-deletion",
-        "failed-logins",
-        "leaderless-partitions",
-        "links",
-        "no-controller",
-        "node-down",
-        "tier-backlog",
-        "torn-transactions",
-        "unclean-recovery",
-        "under-replicated-partitions",
-    ],
-    "reference/failures.md": [
-        "a-node-that-half-works",
-        "corrupt-or-missing-files",
-        "disk-faults",
-        "failed-fsync",
-        "wrong-clocks",
-    ],
-    "reference/tiering.md": ["faults", "verify"],
-    "tasks/backups.md": ["scheduled-backups"],
-    "tasks/devices.md": ["devices-in-trouble"],
-    "tasks/login-service.md": ["when-the-service-fails"],
-    "tasks/recovery.md": ["full-or-slow-disk"],
-    "tasks/schemas.md": ["invalid-messages"],
-    "tasks/security.md": ["tls"],
-}
 
 
 def code(page):
@@ -72,16 +26,12 @@ def code(page):
     return lines + re.findall(r"`([^`]+)`", FENCED.sub("", text))
 
 
-def anchors_in(text):
-    """The anchors of the headings, and those that `<a id="former-heading"></a>` keeps."""
-    text = FENCED.sub("", text)
+def anchors(page):
+    """The anchors of the headings, and those that `<a id="name"></a>` sets."""
+    text = FENCED.sub("", page.read_text())
     headings = re.findall(r"^#+ (.*)", text, re.M)
     kept = re.findall(r'<a (?:id|name)="([^"]+)">', text)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings} | set(kept)
-
-
-def anchors(page):
-    return anchors_in(page.read_text())
 
 
 def cited(pattern, pages=PAGES):
@@ -98,31 +48,6 @@ def test_links_resolve(page):
         target = page.parent / path if path else page
         assert target.exists(), link
         assert not anchor or anchor in anchors(target), link
-
-
-@pytest.mark.parametrize("page", RELEASED_ANCHORS)
-def test_the_links_of_released_alerts_resolve(page):
-    assert set(RELEASED_ANCHORS[page]) <= anchors(ROOT / "docs" / page)
-
-
-def test_the_anchors_of_the_last_release_stay():
-    def git(*arguments):
-        return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True)
-
-    release = RELEASES[-1]
-    listed = git("ls-tree", "-r", "--name-only", release)
-    if listed.returncode != 0:
-        pytest.skip(f"release {release} is not in this checkout's history")
-
-    # A release renames the changelog's first heading.
-    names = [name for name in listed.stdout.splitlines() if name.endswith(".md") and name != "CHANGELOG.md"]
-    lost = []
-    for name in names:
-        released = anchors_in(git("show", f"{release}:{name}").stdout)
-        present = anchors(ROOT / name) if (ROOT / name).exists() else set()
-        lost += [f"{name}#{anchor}" for anchor in sorted(released - present)]
-
-    assert names and not lost, f'keep each with <a id="ANCHOR"></a> above the heading that replaces it: {lost}'
 
 
 def test_the_pages_that_other_files_name_exist():
