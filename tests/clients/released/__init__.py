@@ -1,4 +1,4 @@
-"""What a release promises to later builds: its data directories and its interface. See tests/fixtures/README.md."""
+"""What later builds keep: the data of every release, and the interface of the last. See tests/fixtures/README.md."""
 
 from pathlib import Path
 
@@ -8,6 +8,7 @@ FIRST_RELEASE = "51fa2d1"
 # Release -> the highest feature level that it supports, oldest first.
 LEVELS = {FIRST_RELEASE: 1, "a197609c": 2, "48b3056b": 3, "47fa2cc3": 4, "261a0db0": 5, "f1abdd5b": 6, "245dbc21": 7}
 RELEASES = list(LEVELS)
+LAST_RELEASE = RELEASES[-1]
 # The highest feature level that this build supports.
 LATEST_LEVEL = 8
 # Bounds every wait. Only a failing test waits this long, so it allows for a very busy machine.

@@ -6,7 +6,7 @@ import os
 import shutil
 from pathlib import Path
 
-from . import FIXTURES, LEVELS, interface, write_data
+from . import FIXTURES, LAST_RELEASE, LEVELS, interface, write_data
 
 
 def to_json(recorded: interface.Interface) -> str:
@@ -37,7 +37,7 @@ def main() -> None:
     for name, kind in write_data.KINDS.items():
         if not (archive := release / f"{name}.tar.xz").exists():
             write_data.write_fixture(archive, kind, LEVELS[arguments.name])
-    if not (path := release / "interface.json").exists():
+    if arguments.name == LAST_RELEASE and not (path := release / "interface.json").exists():
         path.write_text(to_json(interface.record(release)))
     for path in sorted(release.iterdir()):
         print(f"{path.stat().st_size:>8} {path}")

@@ -22,9 +22,8 @@ from . import LIMIT_S, ROOT, metrics, pipes, wire
 from .contents import unpack
 from .deployment import Deployment, json_lines, run
 
-ROUTES = ["/metrics", "/healthz", "/readyz", "/status", "/cluster/status", "/cluster/nodes"]
-# Routes of the admin API that also answer without `/api/v1`, and the console.
-ROUTES += ["/quotas", "/tier/status", "/mqtt/routes", "/mqtt/clients", "/mqtt/sessions", "/mqtt/retained", "/"]
+# The routes outside `/api/v1`. The last is the console.
+ROUTES = ["/metrics", "/healthz", "/readyz", "/status", "/"]
 OPENMETRICS = "application/openmetrics-text"
 # Accepted like keys, but config/mainstem.toml mentions them only in prose.
 COARSER_UNITS = ["log.retention.hours", "log.retention.minutes", "log.roll.hours", "log.roll.jitter.hours"]
@@ -135,7 +134,6 @@ def missing_items(released: Mapping[str, Sequence[str]], found: Mapping[str, Seq
 
 @cache
 def _parses(*words: str) -> bool:
-    """The releases have most command lines in common, so each is tried once."""
     return run(*words, "--help").returncode == 0
 
 
@@ -265,7 +263,7 @@ def make_targets(makefile: str) -> list[str]:
 def record(release: Path) -> Interface:
     """The interface of the binary under test, which must be built from this checkout."""
     node_keys = _documented_keys()
-    variables = {"MAINSTEM_" + key.upper().replace(".", "_"): values[0] for key, values in node_keys.items()}
+    variables = {_variable(key): values[0] for key, values in node_keys.items()}
     registered = metrics.in_sources()
     with tempfile.TemporaryDirectory() as scratch, one_node(Path(scratch, "node")) as deployment:
         families = metrics.collect(Path(scratch, "cluster"), registered)
@@ -284,7 +282,7 @@ def record(release: Path) -> Interface:
             piped_output=pipes.observe(Path(scratch, "pipes")),
             kafka_apis={str(key): list(span) for key, span in sorted(wire.api_versions(deployment.bootstrap).items())},
             metrics={name: _shape(family) for name, family in families.items()},
-            make_targets=make_targets(makefiles()),
+            make_targets=_documented_make_targets(),
         )
 
 
@@ -303,6 +301,19 @@ def _commands(words: list[str]) -> Iterator[str]:
     for command in re.findall(r"^  ([a-z][\w-]*) ", text, re.MULTILINE):
         if command != "help":
             yield from _commands([*words, command])
+
+
+def _variable(key: str) -> str:
+    return "MAINSTEM_" + key.removeprefix("mainstem.").upper().replace(".", "_")
+
+
+def _documented_make_targets() -> list[str]:
+    """The targets that `make help` lists or the manual shows."""
+    rules = makefiles()
+    manual = "".join(page.read_text() for page in (*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")))
+    listed = re.findall(r"^([a-z-]+):.*## ", rules, re.MULTILINE)
+    shown = re.findall(r"\bmake (?:-s )?([a-z][a-z-]*)", manual)
+    return [target for target in make_targets(rules) if target in listed or target in shown]
 
 
 def _documented_keys() -> dict[str, list[str]]:

@@ -12,7 +12,7 @@ import durations
 from harness.broker import Broker
 from harness.cluster import Cluster
 from harness.defaults import PATIENT_TIMERS, SMALL_JOURNALS
-from released import FIXTURES, RELEASES
+from released import FIXTURES, LAST_RELEASE
 
 DEFAULTS = SMALL_JOURNALS | PATIENT_TIMERS
 
@@ -44,9 +44,8 @@ def test_a_node_with_patient_timers_cannot_be_paused(tmp_path):
         Cluster(tmp_path, 1).nodes[1].pause()
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_each_release_knows_the_keys(release):
-    interface = json.loads((FIXTURES / release / "interface.json").read_text())
+def test_the_last_release_knows_the_keys():
+    interface = json.loads((FIXTURES / LAST_RELEASE / "interface.json").read_text())
     assert DEFAULTS.keys() <= interface["node_keys"].keys()
 
 

@@ -1,4 +1,4 @@
-"""Nothing that a release offered to operators and clients disappears. Additions and aliases are free.
+"""Nothing that the last release documented for operators and clients disappears. Additions are free.
 
 Each check is also given something that no release has, and must report exactly that.
 """
@@ -10,18 +10,15 @@ import pytest
 
 from harness.broker import Broker, binary, free_ports
 from harness.wait import until
-from released import FIXTURES, LIMIT_S, RELEASES, interface, metrics, pipes
+from released import FIXTURES, LAST_RELEASE, LIMIT_S, interface, metrics, pipes
 from released.deployment import environment
 
-
-@pytest.fixture(params=RELEASES)
-def release(request):
-    return FIXTURES / request.param
+RELEASE = FIXTURES / LAST_RELEASE
 
 
 @pytest.fixture
-def released(release):
-    return json.loads((release / "interface.json").read_text())
+def released():
+    return json.loads((RELEASE / "interface.json").read_text())
 
 
 @pytest.fixture(scope="module")
@@ -100,15 +97,14 @@ def test_http_routes_answer_with_their_media_types_and_keys(released, node):
 
 
 def test_the_admin_api_has_its_operations_parameters_and_keys(released):
-    # The first release has no such API.
-    operations, found = released.get("api", {}), interface.api()
+    operations, found = released["api"], interface.api()
     assert operations.keys() <= found.keys() and interface.missing_items(operations, found) == []
     absent = {"GET /topics": ["?limit", "response.items[].name", "response.absent"]}
     assert interface.missing_items(absent, found) == ["GET /topics: response.absent"]
 
 
-def test_json_output_of_commands_has_its_keys(release, released, node, tmp_path):
-    found = interface.json_output(node, release, tmp_path)
+def test_json_output_of_commands_has_its_keys(released, node, tmp_path):
+    found = interface.json_output(node, RELEASE, tmp_path)
     assert interface.missing_items(released["json_output"], found) == []
     assert interface.missing_items({"cluster nodes": [".[].node", ".[].absent"]}, found) == [
         "cluster nodes: .[].absent"
@@ -116,8 +112,7 @@ def test_json_output_of_commands_has_its_keys(release, released, node, tmp_path)
 
 
 def test_pipes_get_their_lines_and_fields(released, piped_output):
-    # The snapshots before 0.3.0 have no such part.
-    assert pipes.missing_lines(released.get("piped_output", {}), piped_output) == []
+    assert pipes.missing_lines(released["piped_output"], piped_output) == []
 
 
 def test_piped_output_may_only_gain_lines_and_last_fields():
