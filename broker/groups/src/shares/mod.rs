@@ -11,9 +11,9 @@
 //!   state/               the coordinator of `__share_group_state`, on any node
 //! ```
 //!
-//! - I-SHARE-2: an acknowledgement is confirmed only when a state that includes the acknowledgement
+//! - I-SHARE-5: an acknowledgement is confirmed only when a state that includes the acknowledgement
 //!   is durable.
-//! - I-SHARE-3: a fetch returns records only after the success of a write that began after the
+//! - I-SHARE-6: a fetch returns records only after the success of a write that began after the
 //!   fetch's wait. So a leader that was replaced without noticing delivers no record that the
 //!   successor has finished.
 

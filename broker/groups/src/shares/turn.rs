@@ -123,8 +123,8 @@ impl ShareExchange<'_> {
         self.group.core.env.now().saturating_add(lock)
     }
 
-    /// Waits, in each partition, for a write that began during this request (I-SHARE-2 and
-    /// I-SHARE-3). Then builds the response.
+    /// Waits, in each partition, for a write that began during this request (I-SHARE-5 and
+    /// I-SHARE-6). Then builds the response.
     pub(super) async fn confirm(mut self) -> ShareResponse {
         self.selections
             .retain(|pair| !pair.1.taken.acquired.is_empty());

@@ -1,6 +1,6 @@
 //! Devices publish to one partition, and eight workers of a Kafka share group work it off, while workers,
 //! leaders and coordinators are killed and cut off, and segments roll and are repacked. Every record is
-//! accepted or exhausted, and none returns after a confirmed accept (I-SHARE-1 to I-SHARE-3).
+//! accepted or exhausted, and none returns after a confirmed accept (I-SHARE-1, 5 and 6).
 
 mod thin_line;
 #[cfg(debug_assertions)]
