@@ -27,8 +27,8 @@ Most metrics describe one node and can be summed over nodes. Mind these points i
 - Use `max` for `mainstem_topics`, `mainstem_mqtt_retained_messages`, the two `mainstem_mqtt_delayed_` gauges
   and the `mainstem_gateways_` metrics. Every node reports them for the whole cluster.
 - Use `max by (group)` for `mainstem_consumer_group_lag_records` and the two metrics of
-  [lag as time](../tasks/monitoring.md#consumer-lag-in-records-and-time). A coordinator reports up to 1,000 consumer groups and 1,000
-  share groups, and may omit a partition whose leader does not respond.
+  [lag as time](../tasks/monitoring.md#consumer-lag-in-records-and-time). A coordinator reports up to 1,000 consumer
+  groups and 1,000 share groups, and may omit a partition whose leader does not respond.
 - Each replica reports `mainstem_partitions` and `mainstem_topic_size_bytes`, so `sum` counts every copy.
 - A metric with labels may be absent until its first event, so an alert must not rely on a zero.
 - The `mainstem_auth_http_` metrics exist only with a login service, `mainstem_peers_` only with a cluster listener,
