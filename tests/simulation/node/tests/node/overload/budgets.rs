@@ -33,8 +33,8 @@ struct Budget {
     peaks: [usize; MemoryKind::ALL.len()],
 }
 
-/// Returns the most bytes that `kind` may hold: its share, one overdraft, and the slack that
-/// docs/internals/memory.md allows it. `large_bytes` is the size of the run's largest MQTT message.
+/// Returns the most bytes that `kind` may hold: its share, one overdraft, and the slack of its kind.
+/// `large_bytes` is the size of the run's largest MQTT message.
 fn allowed(memory: &Memory, kind: MemoryKind, large_bytes: usize, peers: usize) -> usize {
     let share = memory.share(kind).bytes_max();
     let message = LARGE_BYTES + OVERHEAD_BYTES;
