@@ -40,7 +40,11 @@ impl Linger {
 
     /// Returns the time at which the shard must call [`Linger::may_start`] again.
     pub(crate) fn deadline(&self) -> Option<Duration> {
-        self.until.filter(|_| self.waiting == Urgency::AllUnhurried)
+        if self.waiting != Urgency::AllUnhurried {
+            return None;
+        }
+
+        self.until
     }
 
     /// Records that an append has begun to wait for a sync.
