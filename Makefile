@@ -14,9 +14,9 @@ CARGO ?= ./scripts/cargo
 
 # Selects the tests of one crate without changing the features of any dependency.
 only = -p $(if $(filter mainstem,$(1)),mainstem,mainstem-$(patsubst mainstem-%,%,$(1))) -p mainstem-features
-# CRATE=broker means all its layers, and CRATE=broker-groups is one of them. CRATE=kafka includes its server.
+# CRATE=broker means all its layers, and CRATE=broker-groups is one of them. CRATE=admin works alike.
 # CRATE=tests includes the end-to-end tests, which belong to the binary's package.
-PACKAGES = $(if $(CRATE),$(call only,$(CRATE)$(if $(filter broker kafka,$(CRATE:mainstem-%=%)),*)),--workspace) \
+PACKAGES = $(if $(CRATE),$(call only,$(CRATE)$(if $(filter admin broker,$(CRATE:mainstem-%=%)),*)),--workspace) \
 	$(if $(filter tests,$(CRATE:mainstem-%=%)),-p mainstem)
 NEXTEST = BROKER_BINARY="$(TEST_BINARY)" $(CARGO) nextest run --locked
 CLIENTS = BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests --dist loadfile --verbose

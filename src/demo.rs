@@ -4,15 +4,19 @@
 use std::{io::Write as _, net::Ipv4Addr, process::ExitCode};
 
 use mainstem::Node;
+use mainstem_admin_types::{
+    common::Error,
+    operator::{NewTopic, SchemaSource, SetSchema},
+};
 use mainstem_broker::{
-    Caller, Protocol, mqtt_api,
-    operator_api::{NewTopic, OnInvalid, SchemaFile, SchemaSource, SetSchema},
+    Caller, Protocol,
     security::{
         Acl, AdminError, EntityName, FILTER_PREFIX, NewPassword, Operation, PatternType,
         Permission, QuotaChange, QuotaEntity, QuotaKey, ResourceType,
     },
 };
 use mainstem_demo::demo::{self, DemoArguments, DemoDirectory, trouble, turbine};
+use mainstem_metadata::schemas::{OnInvalid, SchemaFile};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -79,7 +83,7 @@ async fn add_rules(node: &Node, password: &str) -> Result<(), AdminError> {
 }
 
 /// Creates the topic of the demo's Protobuf device, with its schema.
-async fn add_schema(node: &Node) -> Result<(), mqtt_api::Error> {
+async fn add_schema(node: &Node) -> Result<(), Error> {
     let Some(operator) = &node.operator else {
         unreachable!("the demo's settings are those of a broker");
     };

@@ -55,7 +55,7 @@ pub(crate) enum ServeError {
     #[error("failed to create the demo's users and rules: {0}")]
     DemoRules(#[from] AdminError),
     #[error("failed to set the demo's schema: {0}")]
-    DemoSchema(#[from] mainstem_broker::mqtt_api::Error),
+    DemoSchema(#[from] mainstem_admin_types::common::Error),
 }
 
 /// A node that accepts clients.
@@ -366,6 +366,7 @@ fn started(
         quotas: node.broker.as_ref().map(|broker| broker.quotas().clone()),
         broker: node.broker.clone(),
         operator: node.operator.clone(),
+        backups: node.backups.clone(),
         links: node.links.clone(),
         tls,
         device_files,

@@ -6,32 +6,30 @@
 //!
 //! A method that takes a [`Caller`] checks the caller's [`Rights`], and denies with Kafka's error
 //! code. The underlying methods of [`Core`]'s parts take a `Permit`, which only a check creates. A
-//! method that takes neither relies on the protocol's check. [`Operator`], `MqttAdmin` and
-//! [`Routes`] also rely on the protocol to check the right to the cluster, as do parts of
-//! [`security`].
+//! method that takes neither relies on the protocol's check. `MqttAdmin` and [`Routes`] also rely
+//! on the protocol to check the right to the cluster, as do parts of [`security`].
 //!
 //! This crate is a facade that starts and stops the layers and re-exports their names. The crate
-//! also holds the code that needs several layers: the [`Operator`], [`backup`] and the node's
-//! gauges. No layer contains client wire formats, sockets or files.
+//! also holds the node's gauges, which need several layers. No layer contains client wire formats,
+//! sockets or files.
 //!
 //! ```text
 //! mqtt  -> security -> mapping -> core
 //! kafka -> security, groups ----> core
 //! ```
 
-pub mod backup;
 mod links;
 mod metrics;
-mod operator;
 mod topic_traffic;
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use mainstem_admin_types::tier::RestoreStatus;
 pub use mainstem_broker_core::{
-    Acks, AlterOp, BrokerDeps, BrokerError, Caller, ConfigResource, Core, DrainState, DrainStatus,
-    ErrorCode, FetchPartition, FoundOffset, Isolation, KAFKA_LISTENER, NewPartitionsRequest,
-    NewTopicRequest, OffsetQuery, Principal, ProduceError, ProduceTicket, Produced, Producer,
-    Protocol, RestoreStatus, TierStatus, TopicError, TopicOutcome, TopicRef, TransactionRef,
+    Acks, AlterOp, BrokerDeps, BrokerError, Caller, ConfigResource, Core, ErrorCode,
+    FetchPartition, FoundOffset, Isolation, KAFKA_LISTENER, NewPartitionsRequest, NewTopicRequest,
+    OffsetQuery, Principal, ProduceError, ProduceTicket, Produced, Producer, Protocol, TopicError,
+    TopicRef, TransactionRef,
     core::is_legal_topic_name,
     leader_of, open_store, restore_status,
     rights::{Rights, op},
@@ -54,7 +52,7 @@ pub use mainstem_broker_mqtt::{
     MountError, MountPoint, Mqtt, MqttStats, MqttTotals, NewRoute, OutboundPhase, PayloadCharge,
     Publish, PublishError, PublishTicket, QOS2_UNANSWERED_MAX, Queued, Rejection, Resume,
     RetainedRecord, RouteInfo, RouteRule, Routes, SET_ASIDE_TOPIC, STORED_PACKET_BYTES_MAX, Sender,
-    Session, SessionEvent, SubscribeFilter, Traced, Tracer, Will, mqtt_api,
+    Session, SessionEvent, SubscribeFilter, Traced, Tracer, Will,
 };
 pub use mainstem_broker_security as security;
 use mainstem_broker_security::{LoginSecrets, Quotas, Security};
@@ -62,10 +60,7 @@ pub use mainstem_log::Chunk;
 pub use mainstem_metadata::{FeatureLevel, Image, Topic};
 pub use mainstem_sparkplug::route_may_split as sparkplug_route_may_split;
 
-pub use crate::{
-    links::{LinkCalls, LinkNode, LinkResponder},
-    operator::{Operator, api as operator_api},
-};
+pub use crate::links::{LinkCalls, LinkNode, LinkResponder};
 
 /// Starts a node that only votes on metadata. Such a node may lead the cluster, but holds no
 /// partition and has no clients.
@@ -123,7 +118,6 @@ pub struct Broker {
     core: Arc<Core>,
     kafka: KafkaBroker,
     mqtt: Mqtt,
-    job: backup::Job,
 }
 
 // === impl Broker ===
@@ -140,14 +134,7 @@ impl Broker {
         let mqtt = Mqtt::start(&core, kafka.security().cloned()).await?;
         mainstem_broker_core::partition::maintenance::start(&core)?;
         metrics::start(&core, Some(kafka.groups()))?;
-        let broker = Self {
-            core,
-            kafka,
-            mqtt,
-            job: backup::Job::default(),
-        };
-        backup::start_schedule(&broker)?;
-        Ok(broker)
+        Ok(Self { core, kafka, mqtt })
     }
 
     /// Returns the reasons why the node is not ready to serve. Empty if the node is ready.

@@ -6,12 +6,10 @@
 
 use std::sync::{Arc, Weak};
 
+use mainstem_admin_types::common::Error;
 use mainstem_broker_core::{
     coordinator::InternalTopic,
-    query::{
-        common::Error,
-        fanout::{self, Answers, Failure, Responder},
-    },
+    query::fanout::{self, Answers, Failure, Responder},
     routing::{PartitionAccess, Reader},
 };
 use mainstem_broker_mqtt::SET_ASIDE_PARTITIONS;

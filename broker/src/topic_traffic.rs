@@ -7,7 +7,8 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker_core::{Core, gauges::TOPIC_LABELS_MAX, traffic::TopicRates};
+use mainstem_admin_types::operator::TopicRates;
+use mainstem_broker_core::{Core, gauges::TOPIC_LABELS_MAX};
 use mainstem_env::metric;
 use mainstem_log::{ChangeFeed, Moved};
 use mainstem_metadata::Image;

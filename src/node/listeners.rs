@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, net::SocketAddr, num::NonZeroUsize};
 use mainstem_broker::{Broker, Caller, KAFKA_LISTENER, Protocol};
 use mainstem_config::{Config, HostPort, MqttListener, MqttTransport};
 use mainstem_env::{AdmissionClass, Env};
-use mainstem_kafka::{KafkaDeps, KafkaProtocol};
+use mainstem_kafka::KafkaServer;
 use mainstem_mqtt::{MqttDeps, MqttProtocol, Transport};
 use mainstem_net::{
     Bound, FileLimit, Handler, HandshakeQueue, Listening, NetMetrics, SharedLimit, Tls,
@@ -290,12 +290,12 @@ impl ClientListeners {
         let registry = &node.registry;
         let net = NetMetrics::register(registry)?;
 
-        let kafka = KafkaProtocol::new(KafkaDeps {
-            env: env.clone(),
-            config: config.clone(),
-            broker: broker.clone(),
-            registry: registry.clone(),
-        })?;
+        let kafka = KafkaServer::new(
+            env.clone(),
+            config.clone(),
+            broker.kafka().clone(),
+            registry,
+        )?;
         let mqtt = MqttProtocol::new(MqttDeps {
             env: env.clone(),
             net: net.clone(),

@@ -1,9 +1,10 @@
 //! Starts and drains a node.
 //!
-//! The start order is: inter-node connections, metadata, log, broker, clients. A drain first hands
-//! over the partitions, and moves the MQTT clients gradually if other nodes serve. It then stops
-//! accepting connections and lets the protocols finish requests in flight. At last it closes the
-//! broker, the log, the metadata and the inter-node connections.
+//! The start order is: inter-node connections, metadata, log, broker, backups, links, the
+//! operator's services, clients. A drain first hands over the partitions, and moves the MQTT
+//! clients gradually if other nodes serve. It then stops accepting connections and lets the
+//! protocols finish requests in flight. At last it closes the broker, the log, the metadata and the
+//! inter-node connections.
 
 mod cluster;
 mod evacuation;
@@ -17,6 +18,8 @@ mod ticket_keys;
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use mainstem_admin_backup::BackupService;
+use mainstem_admin_operator::Operator;
 use mainstem_broker::{
     Broker, BrokerDeps, BrokerError, Core,
     security::{
@@ -27,6 +30,7 @@ use mainstem_clock::Timekeeper;
 use mainstem_config::Config;
 use mainstem_env::{BoxFuture, Env, Memory};
 use mainstem_kafka::KafkaError;
+use mainstem_links::Links;
 use mainstem_log::{Log, LogError};
 use mainstem_metadata::{Identity, Metadata, MetadataError, StoreKind};
 use mainstem_net::{NetError, RuleError, TlsError};
@@ -134,10 +138,13 @@ pub struct Node {
     pub broker: Option<Broker>,
     /// Serves admin API requests, both local and from other nodes. `None` if the node only votes on
     /// metadata.
-    pub operator: Option<mainstem_broker::Operator>,
+    pub operator: Option<Operator>,
+    /// Takes and restores backups, and runs their schedule. `None` if the node only votes on
+    /// metadata.
+    pub backups: Option<BackupService>,
     /// Runs the links assigned to this node, and administers all links. `None` if the node only
     /// votes on metadata.
-    pub links: Option<mainstem_links::Links>,
+    pub links: Option<Links>,
     /// `None` without `mainstem.security.enable`.
     pub security: Option<Security>,
     cluster: Option<Cluster>,
@@ -152,6 +159,10 @@ pub struct Node {
 fn https_get(env: &Env) -> HttpsGet {
     let env = env.clone();
     Arc::new(move |url| Box::pin(mainstem_http_client::get(env.clone(), url)))
+}
+
+fn start_links(broker: Broker, backups: BackupService) -> prometheus::Result<Links> {
+    Links::start(broker, Arc::new(move || backups.backup_fault()))
 }
 
 // === impl NodeDeps ===
@@ -258,6 +269,17 @@ impl Node {
                     mainstem_broker::start_controller(broker_deps, secrets).await?;
                 (core, None, security)
             };
+
+            let (backups, links, operator) = match &broker {
+                Some(broker) => {
+                    let backups = BackupService::start(broker.clone())?;
+                    let links = start_links(broker.clone(), backups.clone())?;
+                    let operator = Operator::start(broker.clone(), backups.clone());
+                    (Some(backups), Some(links), Some(operator))
+                }
+                None => (None, None, None),
+            };
+
             Ok(Self {
                 env: deps.env,
                 config: deps.config,
@@ -265,11 +287,9 @@ impl Node {
                 metadata,
                 log,
                 core,
-                links: broker
-                    .clone()
-                    .map(mainstem_links::Links::start)
-                    .transpose()?,
-                operator: broker.clone().map(mainstem_broker::Operator::start),
+                links,
+                operator,
+                backups,
                 broker,
                 security,
                 cluster,

@@ -5,9 +5,15 @@ use std::{
     sync::Arc,
 };
 
+use mainstem_admin_types::{
+    name_search::NameSearch,
+    security::{
+        self as api, CheckQuery, Checked, MQTT_RESOURCE, Rule, Rules, RulesAdded, RulesQuery,
+        RulesRemoved,
+    },
+};
 use mainstem_broker::{
     Principal,
-    mqtt_api::NameSearch,
     security::{
         Acl, AclFilter, Authorizer, CheckTarget, METRICS_NAME, Operation, PatternFilter,
         Permission, Resource, ResourceType, Roles, Subject,
@@ -16,16 +22,13 @@ use mainstem_broker::{
 use serde::Deserialize;
 
 use super::{
-    api::{
-        self, CheckQuery, Checked, Denials, MQTT_RESOURCE, Rule, Rules, RulesAdded, RulesQuery,
-        RulesRemoved,
-    },
     call::{Call, LIST_BODY_BYTES_MAX},
     certificates,
     query::paging,
     reply::{Rejection, Reply, add_unreachable, as_json},
     slips,
 };
+use crate::denials::Denials;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -15,17 +15,9 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
+use mainstem_admin_types::attention::{Advisory, Severity};
 
-use crate::{Started, advertised, attention::Severity};
-
-/// A node's own advisory, as `/status` shows it.
-#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Advisory {
-    /// `Degraded` or `Note`.
-    pub(super) severity: Severity,
-    pub(super) text: String,
-}
+use crate::{Started, advertised};
 
 /// Lists a node's own advisories. Listeners that share a file have one advisory for that file.
 pub(super) fn of_node(node: &Started) -> BTreeSet<Advisory> {

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use mainstem_broker::{
-    mqtt_api::Binary,
-    operator_api::{Encoding, Record, SearchPage},
+use mainstem_admin_types::{
+    common::Binary,
+    operator::{Encoding, Record, SearchPage},
+    rows::FlatRecord,
 };
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// The maximum number of fields of one record, and of the field columns of an export.
@@ -19,16 +19,6 @@ const PATHS_BYTES_MAX: usize = 64 << 10;
 const ARRAY_ITEMS_MAX: usize = 64;
 /// The fields of Protobuf without a schema are listed below this path.
 const GUESSED_PATH: &str = "guessed";
-
-/// A record of a read with `all_fields`.
-#[derive(Serialize, Deserialize)]
-pub struct FlatRecord {
-    #[serde(flatten)]
-    pub record: Record,
-    /// The text of each field, by path. `None` if the payload exceeds a limit or lacks its schema.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub all_fields: Option<BTreeMap<String, String>>,
-}
 
 /// The fields that have been found in one payload.
 #[derive(Default)]

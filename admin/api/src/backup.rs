@@ -1,11 +1,8 @@
 //! The routes under `/backup` and `/restore`, which `mainstem backup` and `mainstem restore` call in turn.
 
-use std::collections::BTreeSet;
-
-use mainstem_broker::{
-    Rights,
-    backup::{BackupInfo, Begin, Chunk, JobStatus, RestoreFrom, Store},
-};
+use mainstem_admin_backup::{Begin, Chunk, Store};
+use mainstem_admin_types::backup::{BackupInfo, JobStatus, RestoreFrom, StartBackup};
+use mainstem_broker::Rights;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -36,18 +33,6 @@ pub struct WriteRecords {
     pub chunk: Option<Chunk>,
 }
 
-/// The body of `POST /backup/start`.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct StartBackup {
-    pub to: String,
-    /// The topics to back up. Empty means all.
-    #[serde(default)]
-    pub topics: BTreeSet<String>,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub take_over: bool,
-}
-
 pub(super) async fn start(mut call: Call) -> Reply {
     let StartBackup {
         to,
@@ -55,10 +40,10 @@ pub(super) async fn start(mut call: Call) -> Reply {
         take_over,
     } = call.json(BODY_BYTES_MAX).await?;
     let status = if take_over {
-        call.broker()?
+        call.backups()?
             .take_over_backups(&call.caller, &to, topics)?
     } else {
-        call.broker()?.start_backup(&call.caller, &to, topics)?
+        call.backups()?.start_backup(&call.caller, &to, topics)?
     };
     call.audit("backup", &format!("cluster to {to}"));
     Ok(as_json(&status))
@@ -67,13 +52,13 @@ pub(super) async fn start(mut call: Call) -> Reply {
 pub(super) async fn start_restore(mut call: Call) -> Reply {
     let asked: RestoreFrom = call.json(BODY_BYTES_MAX).await?;
     let resource = format!("backup from {}", asked.from);
-    let status = call.broker()?.start_restore_from(&call.caller, asked)?;
+    let status = call.backups()?.start_restore_from(&call.caller, asked)?;
     call.audit("restore", &resource);
     Ok(as_json(&status))
 }
 
 pub(super) async fn status(call: Call) -> Reply {
-    let job = call.broker()?.backup_job();
+    let job = call.backups()?.backup_job();
     let none =
         || Rejection::NotFound("no backup or restore has run since this node started".to_owned());
     let mut job = job.ok_or_else(none)?;
@@ -118,18 +103,18 @@ fn redact_backup(rights: Rights<'_>, backup: &mut BackupInfo) {
 
 pub(super) async fn records(mut call: Call) -> Reply {
     let read: ReadRecords = call.json(BODY_BYTES_MAX).await?;
-    let broker = call.broker()?;
+    let backups = call.backups()?;
     let partition = (read.store, read.partition);
     let caller = call.caller.clone();
     Ok(as_json(
-        &broker.backup_page(&caller, partition, read.from).await?,
+        &backups.backup_page(&caller, partition, read.from).await?,
     ))
 }
 
 pub(super) async fn catalog(call: Call) -> Reply {
-    let broker = call.broker()?;
+    let backups = call.backups()?;
     let caller = call.caller.clone();
-    let catalog = broker.backup_catalog(&caller).await?;
+    let catalog = backups.backup_catalog(&caller).await?;
     call.audit("backup", "cluster");
     Ok(as_json(&catalog))
 }
@@ -138,20 +123,20 @@ pub(super) async fn begin(mut call: Call) -> Reply {
     let begin: Begin = call
         .json_of(LIST_BODY_BYTES_MAX, CATALOG_VALUES_MAX)
         .await?;
-    let broker = call.broker()?;
+    let backups = call.backups()?;
     let caller = call.caller.clone();
-    let restored = broker.begin_restore(&caller, &begin).await?;
+    let restored = backups.begin_restore(&caller, &begin).await?;
     call.audit("restore", &format!("backup {}", begin.catalog.id));
     Ok(as_json(&restored))
 }
 
 pub(super) async fn write(mut call: Call) -> Reply {
     let WriteRecords { run, chunk } = call.json(LIST_BODY_BYTES_MAX).await?;
-    let broker = call.broker()?;
+    let backups = call.backups()?;
     let caller = call.caller.clone();
     match chunk {
-        Some(chunk) => broker.restore_chunk(&caller, run, chunk).await?,
-        None => broker.finish_restore(&caller, run).await?,
+        Some(chunk) => backups.restore_chunk(&caller, run, chunk).await?,
+        None => backups.finish_restore(&caller, run).await?,
     }
     Ok(as_json(&()))
 }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use mainstem_admin_types::security::{self as api, AddBan, BanKind, RemoveBan};
 use mainstem_broker::security::{Ban, BanTarget};
 
 use super::{
-    api::{self, AddBan, BanKind, RemoveBan},
     call::{BODY_BYTES_MAX, Call},
     reply::{Rejection, Reply, as_json},
     slips,

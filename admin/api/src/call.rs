@@ -4,8 +4,11 @@ use std::{any::Any, sync::Arc, time::Duration};
 
 use axum::http::{Method, request::Parts};
 use hyper::body::Incoming;
+use mainstem_admin_backup::BackupService;
+use mainstem_admin_operator::Operator;
+use mainstem_admin_types::common::Error;
 use mainstem_broker::{
-    Caller, Mqtt, Operator, Rights, mqtt_api,
+    Caller, Mqtt, Rights,
     security::{Operation, Rate, Resource, Security},
 };
 use mainstem_env::Env;
@@ -89,6 +92,11 @@ impl Call {
     pub(super) fn operator(&self) -> Result<Operator, Rejection> {
         let operator = self.admin().node()?.operator.clone();
         operator.ok_or(Rejection::NotBroker)
+    }
+
+    pub(super) fn backups(&self) -> Result<BackupService, Rejection> {
+        let backups = self.admin().node()?.backups.clone();
+        backups.ok_or(Rejection::NotBroker)
     }
 
     pub(super) fn rights(&self) -> Result<Rights<'_>, Rejection> {
@@ -228,7 +236,7 @@ impl Call {
             return self.json(LIST_BODY_BYTES_MAX).await;
         }
 
-        let exhausted = |text: String| Rejection::from(mqtt_api::Error::Exhausted(text));
+        let exhausted = |text: String| Rejection::from(Error::Exhausted(text));
         let meter = self
             .broker()?
             .quotas()

@@ -1,7 +1,7 @@
 //! The routes that change configs, partitions, records and groups, and those that show broker
 //! configs, group configs, reassignments and open transactions.
 
-use mainstem_broker::operator_api::GrowTopic;
+use mainstem_admin_types::operator::GrowTopic;
 use serde::Deserialize;
 
 use super::{

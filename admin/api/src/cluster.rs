@@ -1,41 +1,12 @@
 //! The routes that drain and remove nodes.
 
+use mainstem_admin_types::cluster::{Drain, NodeQuery, Remove};
 use mainstem_record::BrokerId;
-use serde::{Deserialize, Serialize};
 
 use super::{
     call::{BODY_BYTES_MAX, Call},
     reply::{Rejection, Reply, as_json},
 };
-
-/// The query of `GET /cluster/drain/status`.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct NodeQuery {
-    pub node: String,
-}
-
-/// The body of `POST /cluster/drain`.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Drain {
-    pub node: i32,
-    #[serde(default)]
-    pub cancel: bool,
-}
-
-/// The body of `POST /cluster/remove`.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Remove {
-    pub node: i32,
-    /// Whether to give up the records that only an offline node has.
-    #[serde(default)]
-    pub force: bool,
-    /// Checks that the quorum can do without the node, and changes nothing.
-    #[serde(default)]
-    pub validate_only: bool,
-}
 
 async fn status_of(call: &Call, node: i32) -> Reply {
     let core = call.admin().node()?.core.clone();

@@ -3,19 +3,21 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::http::header::USER_AGENT;
+use mainstem_admin_types::{
+    attention::{Advisory, Attention, Kind, Severity},
+    debug::File,
+    health::{Health, Verdict},
+};
 use mainstem_env::Timeline;
 use mainstem_metadata::{Complete, FeatureLevel, Image};
 use mainstem_record::BrokerId;
 use mainstem_replication::Counts;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::{
-    Admin, Started,
-    advisory::{self, Advisory},
-    attention::{Attention, Kind, Severity},
+    Admin, Started, advisory,
     call::Call,
-    comparison,
-    debug::{self, File},
+    comparison, debug,
     reply::{Reply, as_json},
     status::faults_of,
 };
@@ -24,30 +26,6 @@ use super::{
 pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(5);
 /// The time in seconds for which a step of the clock is reported.
 const CLOCK_STEP_SHOWN_S: i64 = 24 * 3600;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Verdict {
-    Healthy,
-    /// There is a fault, but the cluster can take writes to every partition.
-    Degraded,
-    /// Some requests of clients fail.
-    Impaired,
-}
-
-/// The body of `GET /cluster/health`.
-#[derive(Serialize, Deserialize)]
-pub struct Health {
-    pub verdict: Verdict,
-    /// The reasons for the verdict, serious ones first.
-    pub reasons: Vec<String>,
-    /// Recent events that an operator should know of, but that do not affect the verdict.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub notes: Vec<String>,
-    /// The reasons and the notes again, each with what it concerns.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub attention: Vec<Attention>,
-}
 
 /// A part of a node's `/status`.
 #[derive(Deserialize)]
@@ -279,36 +257,31 @@ pub(super) async fn health(call: Call) -> Reply {
         }
     }
 
-    Ok(as_json(&Health::of(found, predates_advisories(&call))))
+    Ok(as_json(&health_of(found, predates_advisories(&call))))
 }
 
-// === impl Health ===
+fn health_of(mut attention: Vec<Attention>, lists_advisories_as_notes: bool) -> Health {
+    attention.sort_by_key(|finding| finding.severity);
+    let verdict = match attention.first().map(|finding| finding.severity) {
+        Some(Severity::Impaired) => Verdict::Impaired,
+        Some(Severity::Degraded) => Verdict::Degraded,
+        Some(Severity::Note) | None => Verdict::Healthy,
+    };
 
-impl Health {
-    fn of(mut attention: Vec<Attention>, lists_advisories_as_notes: bool) -> Self {
-        attention.sort_by_key(|finding| finding.severity);
-        let verdict = match attention.first().map(|finding| finding.severity) {
-            Some(Severity::Impaired) => Verdict::Impaired,
-            Some(Severity::Degraded) => Verdict::Degraded,
-            Some(Severity::Note) | None => Verdict::Healthy,
-        };
-
-        let mut reasons = Vec::new();
-        let mut notes = Vec::new();
-        for finding in &attention {
-            if finding.severity == Severity::Note || (finding.advisory && lists_advisories_as_notes)
-            {
-                notes.push(finding.text.clone());
-            } else {
-                reasons.push(finding.text.clone());
-            }
+    let mut reasons = Vec::new();
+    let mut notes = Vec::new();
+    for finding in &attention {
+        if finding.severity == Severity::Note || (finding.advisory && lists_advisories_as_notes) {
+            notes.push(finding.text.clone());
+        } else {
+            reasons.push(finding.text.clone());
         }
+    }
 
-        Self {
-            verdict,
-            reasons,
-            notes,
-            attention,
-        }
+    Health {
+        verdict,
+        reasons,
+        notes,
+        attention,
     }
 }

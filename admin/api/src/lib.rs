@@ -8,15 +8,13 @@
 //! ```
 //!
 //! Every request passes [`dispatch::respond`], which checks the caller before calling a handler or
-//! reading a body. [`api`] holds the JSON bodies, which the command line shares. `openapi.yaml`
-//! describes the routes, and a test compares that file with the route table.
+//! reading a body. [`mainstem_admin_types`] holds the JSON bodies, which the command line shares.
+//! `openapi.yaml` describes the routes, and a test compares that file with the route table.
 
 mod acls;
 mod advertised;
 mod advisory;
 pub mod all_fields;
-pub mod api;
-pub mod attention;
 pub mod backup;
 mod bans;
 mod body;
@@ -25,43 +23,45 @@ mod call;
 mod certificate_users;
 pub mod certificates;
 mod changes;
-pub mod cluster;
+mod cluster;
 mod cluster_status;
 pub mod comparison;
 mod connection;
 mod console;
 pub mod debug;
+pub mod denials;
 mod dispatch;
 mod groups;
-pub mod health;
-pub mod links;
+mod health;
+mod links;
 mod login;
-pub mod mqtt;
+mod mqtt;
 mod openmetrics;
 mod parse_errors;
 pub mod query;
 mod quotas;
 mod records;
 mod reply;
-pub mod revocations;
+mod revocations;
 mod routes;
-pub mod rows;
 mod schemas;
 mod setup;
 pub mod slips;
 mod status;
-pub mod tier;
+mod tier;
 mod tokens;
 mod topics;
 pub mod user_import;
-pub mod user_test;
+mod user_test;
 mod users;
 pub mod warnings;
 
 use std::sync::{Arc, OnceLock};
 
+use mainstem_admin_backup::BackupService;
+use mainstem_admin_operator::Operator;
 use mainstem_broker::{
-    Core, Operator,
+    Core,
     security::{Quotas, Security},
 };
 use mainstem_config::Config;
@@ -105,6 +105,8 @@ pub struct Started {
     pub broker: Option<mainstem_broker::Broker>,
     /// `None` on a node that is not a broker.
     pub operator: Option<Operator>,
+    /// `None` on a node that is not a broker.
+    pub backups: Option<BackupService>,
     /// `None` on a node that is not a broker.
     pub links: Option<mainstem_links::Links>,
     /// The loaded TLS files of the listeners.

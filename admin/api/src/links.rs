@@ -1,77 +1,12 @@
-//! The handlers under `/links`, and their bodies.
+//! The handlers under `/links`.
 
-use mainstem_links::{AddOptions, LinkSpec, Links};
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use mainstem_admin_types::links::{AddLink, AlterLink, LinkName, RetryLink, RewindLink, SkipLink};
+use mainstem_links::{AddOptions, Links};
 
 use super::{
     call::{BODY_BYTES_MAX, Call},
     reply::{Rejection, Reply, as_json},
 };
-
-/// The body of `/links/add`.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct AddLink {
-    pub name: String,
-    pub options: LinkSpec,
-    #[serde(default)]
-    pub paused: bool,
-    /// Whether to test the connection first. True by default.
-    pub check: Option<bool>,
-}
-
-/// The body of `/links/alter`.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct AlterLink {
-    pub name: String,
-    /// The options that change. Null restores the default.
-    pub options: Map<String, Value>,
-    pub check: Option<bool>,
-}
-
-/// The body of `/links/skip`. Defaults are not serialized, because a node of an earlier release
-/// rejects unknown fields.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SkipLink {
-    pub name: String,
-    /// The topic whose first set-aside message is deleted. `None` passes the blocked record.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub topic: Option<String>,
-    /// True to delete all set-aside messages of `topic`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub all: bool,
-}
-
-/// The body of `/links/retry`.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RetryLink {
-    pub name: String,
-    /// The topic whose set-aside messages are sent. `None` stands for all topics.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub topic: Option<String>,
-}
-
-/// The body of `/links/rewind`.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RewindLink {
-    pub name: String,
-    /// The time from which the records are sent again, in milliseconds since the Unix epoch.
-    pub to_ms: i64,
-    #[serde(default)]
-    pub dry_run: bool,
-}
-
-/// The body or query of the other routes of one link.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct LinkName {
-    pub name: String,
-}
 
 fn links(call: &Call) -> Result<Links, Rejection> {
     let links = call.admin().node()?.links.clone();

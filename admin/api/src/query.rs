@@ -2,7 +2,8 @@
 
 use std::{fmt::Display, str::FromStr};
 
-use mainstem_broker::mqtt_api::{PAGE_ITEMS_DEFAULT, Paging};
+use mainstem_admin_types::common::PAGE_ITEMS_DEFAULT;
+use mainstem_broker_core::query::page::Paging;
 use serde::{
     Deserialize, Serialize,
     de::{DeserializeOwned, Error as _},

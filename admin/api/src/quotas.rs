@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use axum::response::Response;
+use mainstem_admin_types::security::{Entity, EntityQuotas, RemoveQuotas, quota_value};
 use mainstem_broker::security::{
     AdminError, EntityName, QuotaChange, QuotaEntity, QuotaKey, Quotas,
 };
@@ -10,7 +11,6 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{
-    api::{Entity, EntityQuotas, RemoveQuotas, quota_value},
     call::{BODY_BYTES_MAX, Call},
     reply::{Rejection, Reply, as_json},
 };

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use axum::response::Response;
-use mainstem_broker::{
-    mqtt_api::PAGE_ITEMS_DEFAULT,
-    operator_api::{
+use mainstem_admin_operator::is_backward;
+use mainstem_admin_types::{
+    common::PAGE_ITEMS_DEFAULT,
+    operator::{
         Encoding, FIELDS_MAX, Grouping, Origin, Parts, RECORDS_PAGE_MAX, ReadRecords, Record,
         Search, SearchPage, Selector, Start, WAIT_MS_MAX,
     },
+    rows::{Row, RowPage},
 };
 use serde::Deserialize;
 
@@ -17,7 +19,6 @@ use super::{
     call::Call,
     query::parsed,
     reply::{Rejection, Reply, as_compact_json, as_json},
-    rows::{Row, RowPage},
 };
 
 /// The maximum size of a read's parameters, which fits two cursors with the maximum number of
@@ -82,7 +83,7 @@ async fn stop_at(
     let Some(end) = end else {
         return Ok(None);
     };
-    if read.start.is_backward() {
+    if is_backward(&read.start) {
         return invalid("only a forward read takes to_offset or to_time_ms");
     }
     let operator = call.operator()?;
@@ -168,7 +169,7 @@ impl Query {
             search,
         };
 
-        if (wait_ms > 0 || read.until.is_some()) && read.start.is_backward() {
+        if (wait_ms > 0 || read.until.is_some()) && is_backward(&read.start) {
             return invalid("only a forward read takes wait_ms or until");
         }
         if wait_ms > 0 && read.until.is_some() {

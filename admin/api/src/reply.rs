@@ -6,14 +6,16 @@ use axum::{
     http::{HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
+use mainstem_admin_types::{
+    common::{Error, Unreachable},
+    security::Failure,
+};
 use mainstem_broker::{
-    ErrorCode, Principal, mqtt_api,
+    ErrorCode, Principal,
     security::{AdminError, LoginError, Operation},
 };
 use mainstem_record::BrokerId;
 use serde::Serialize;
-
-use super::api::Failure;
 
 const CHALLENGES: [&str; 2] = [
     r#"Basic realm="mainstem", charset="UTF-8""#,
@@ -78,17 +80,14 @@ pub(super) enum Rejection {
     #[error("{}", .0.message)]
     Broker(#[from] AdminError),
     #[error(transparent)]
-    Operator(#[from] mqtt_api::Error),
+    Operator(#[from] Error),
     /// The rejection of the item at this index of the request's list.
     #[error("{1}")]
     Item(usize, Box<Rejection>),
 }
 
 /// Adds the nodes that a second query has not reached, so that a response names each node once.
-pub(super) fn add_unreachable(
-    known: &mut Vec<mqtt_api::Unreachable>,
-    more: Vec<mqtt_api::Unreachable>,
-) {
+pub(super) fn add_unreachable(known: &mut Vec<Unreachable>, more: Vec<Unreachable>) {
     known.extend(more);
     known.sort_by_key(|missing| missing.node);
     known.dedup_by_key(|missing| missing.node);
@@ -157,12 +156,12 @@ impl Rejection {
             Self::SecurityDisabled | Self::NotBroker => StatusCode::CONFLICT,
             Self::Broker(error) => status_of(error.code),
             Self::Operator(error) => match error {
-                mqtt_api::Error::Invalid(_) => StatusCode::BAD_REQUEST,
-                mqtt_api::Error::Denied(_) => StatusCode::FORBIDDEN,
-                mqtt_api::Error::NotFound(_) => StatusCode::NOT_FOUND,
-                mqtt_api::Error::Conflict(_) => StatusCode::CONFLICT,
-                mqtt_api::Error::Exhausted(_) => StatusCode::TOO_MANY_REQUESTS,
-                mqtt_api::Error::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+                Error::Invalid(_) => StatusCode::BAD_REQUEST,
+                Error::Denied(_) => StatusCode::FORBIDDEN,
+                Error::NotFound(_) => StatusCode::NOT_FOUND,
+                Error::Conflict(_) => StatusCode::CONFLICT,
+                Error::Exhausted(_) => StatusCode::TOO_MANY_REQUESTS,
+                Error::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
             },
             Self::Item(_, rejection) => rejection.status(),
         }

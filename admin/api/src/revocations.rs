@@ -1,9 +1,11 @@
 //! The routes that revoke the certificates of a name, and that record a replacement.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use mainstem_admin_types::certificates::{
+    CertificateRecorded, CertificatesRevoked, RecordCertificate, RevokeCertificates,
+};
 use mainstem_broker::Caller;
 use mainstem_net::PrincipalMapper;
-use serde::{Deserialize, Serialize};
 
 use super::{
     Started,
@@ -14,36 +16,6 @@ use super::{
 
 /// The maximum size of a body with one certificate.
 const CERTIFICATE_BODY_BYTES_MAX: usize = 64 << 10;
-
-/// The body of `POST /certificates/revoke`.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RevokeCertificates {
-    pub name: String,
-}
-
-/// The response of `POST /certificates/revoke`.
-#[derive(Serialize, Deserialize)]
-pub struct CertificatesRevoked {
-    pub name: String,
-    pub warnings: Vec<String>,
-}
-
-/// The body of `POST /certificates/record`.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RecordCertificate {
-    /// The certificate's DER, in Base64.
-    pub certificate: String,
-}
-
-/// The response of `POST /certificates/record`.
-#[derive(Serialize, Deserialize)]
-pub struct CertificateRecorded {
-    /// Whether a name of the certificate is revoked. Otherwise nothing was stored.
-    pub recorded: bool,
-    pub warnings: Vec<String>,
-}
 
 pub(super) async fn revoke(mut call: Call) -> Reply {
     let security = call.security()?;

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 
+use mainstem_admin_types::mqtt::Selection;
 use mainstem_broker::{
     Principal,
-    mqtt_api::{Paging, Selection},
     security::{Acl, AclFilter, BanTarget, FILTER_PREFIX, PatternType, ResourceType, Security},
 };
+use mainstem_broker_core::query::page::Paging;
 use mainstem_process::escape;
 
 use super::{call::Call, reply::Rejection};

@@ -5,7 +5,7 @@ use axum::{
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use mainstem_broker::operator_api::{NodeSample, Reports};
+use mainstem_admin_types::operator::{NodeSample, Reports};
 use mainstem_process::banner;
 use mainstem_record::BrokerId;
 use prometheus::TextEncoder;
@@ -83,8 +83,8 @@ pub(super) fn faults_of(node: &Started) -> Vec<String> {
     if let Some(links) = &node.links {
         faults.extend(links.faults());
     }
-    if let Some(broker) = &node.broker {
-        faults.extend(broker.backup_fault());
+    if let Some(backups) = &node.backups {
+        faults.extend(backups.backup_fault());
     }
     faults
 }
@@ -217,6 +217,7 @@ mod tests {
             quotas: None,
             broker: node.broker,
             operator: node.operator,
+            backups: node.backups,
             links: node.links,
             tls: Vec::new(),
             device_files: None,

@@ -1,30 +1,12 @@
 //! The routes under `/tier`.
 
-use std::collections::BTreeSet;
-
+use mainstem_admin_types::tier::StartRestore;
 use mainstem_broker::{restore_status, start_restore, tier_status};
-use serde::{Deserialize, Serialize};
 
 use super::{
     call::{BODY_BYTES_MAX, Call},
     reply::{Rejection, Reply, as_json},
 };
-
-/// The body of `/tier/restore`.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct StartRestore {
-    /// The topics to restore. Empty means all.
-    #[serde(default)]
-    pub topics: BTreeSet<String>,
-    /// Whether the store is taken over without watching for an owner that still runs. The field is
-    /// omitted while false, because a node of release 0.2.0 rejects it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub force: bool,
-    /// The offsets to skip behind each partition's records. With `None`, no offset is used twice.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub offset_gap: Option<u64>,
-}
 
 pub(super) fn status(call: &Call) -> Reply {
     let image = call.admin().node()?.core.image();

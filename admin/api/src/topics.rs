@@ -1,6 +1,6 @@
 //! The routes under `/topics`.
 
-use mainstem_broker::operator_api::NewTopic;
+use mainstem_admin_types::operator::NewTopic;
 use serde::{Deserialize, Serialize};
 
 use super::{

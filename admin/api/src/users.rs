@@ -1,18 +1,21 @@
 //! The routes under `/users`.
 
+use mainstem_admin_types::{
+    mqtt::Removal,
+    name_search::NameSearch,
+    security::{
+        HashedUser, ImportUsers, RemoveUser, RetireUser, SetUser, USERS_PAGE_MAX, User,
+        UserChanged, UserSet, UsersImported, UsersPage, UsersQuery,
+    },
+};
 use mainstem_broker::{
     Caller, ErrorCode, Principal,
-    mqtt_api::{NameSearch, Removal},
     security::{AdminError, ImportedUser, NewPassword, ScramMechanism, Security, UserInfo},
 };
 use mainstem_config::{ClientAuth, Config, SaslMechanism};
 use serde::Deserialize;
 
 use super::{
-    api::{
-        HashedUser, ImportUsers, RemoveUser, RetireUser, SetUser, USERS_PAGE_MAX, User,
-        UserChanged, UserSet, UsersImported, UsersPage, UsersQuery,
-    },
     call::{BODY_BYTES_MAX, Call, LIST_BODY_BYTES_MAX},
     certificate_users,
     reply::{Rejection, Reply, as_json},

@@ -19,6 +19,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use mainstem_admin_types::backup::{BackupInfo, MissingRange};
 use mainstem_broker_core::open_store;
 use mainstem_config::{Config, TierUrl};
 use mainstem_env::Env;
@@ -71,37 +72,6 @@ pub enum ArchiveError {
         key: String,
         problem: String,
     },
-}
-
-/// The summary of a backup, as shown to operators.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct BackupInfo {
-    pub id: Uuid,
-    /// The id of the cluster that was backed up.
-    pub cluster_id: String,
-    /// The time of the backup, in milliseconds since the Unix epoch.
-    pub time_ms: i64,
-    /// Whether the schedule took the backup. Only scheduled backups are pruned.
-    pub scheduled: bool,
-    /// The topics whose records are included. Empty means all topics.
-    pub topics: BTreeSet<String>,
-    /// The total bytes of the topic records that the backup includes.
-    pub bytes: u64,
-    /// The offset ranges that the backup omits because the records were corrupt. In the result of a
-    /// restore, all ranges that were left out.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub missing: Vec<MissingRange>,
-}
-
-/// A range of offsets in one partition that is missing from a backup or a restore.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct MissingRange {
-    pub topic: String,
-    pub partition: i32,
-    /// The first missing offset.
-    pub first_offset: i64,
-    /// The last missing offset.
-    pub last_offset: i64,
 }
 
 /// The records that the operator has asked a restore to leave out.
@@ -215,25 +185,6 @@ pub(super) async fn keys(store: &dyn Store, prefix: &str) -> Result<Vec<String>,
         if token.is_none() {
             return Ok(keys);
         }
-    }
-}
-
-impl std::fmt::Display for MissingRange {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "offsets {} to {} of partition {}-{}",
-            self.first_offset, self.last_offset, self.topic, self.partition
-        )
-    }
-}
-
-// === impl BackupInfo ===
-
-impl BackupInfo {
-    /// Whether the backup holds all records of all topics.
-    pub(super) fn is_complete(&self) -> bool {
-        self.topics.is_empty() && self.missing.is_empty()
     }
 }
 

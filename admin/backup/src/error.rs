@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use mainstem_admin_types::backup::MissingRange;
 use mainstem_broker_core::{Core, ErrorCode, TopicError, tier::RouteConflict};
 use mainstem_log::PartitionError;
 use mainstem_metadata::{ApplyError, ProposeError};
@@ -10,7 +11,7 @@ use mainstem_record::{BrokerId, PartitionId, PartitionName};
 use mainstem_tier::{ObjectError, Overlap, StoreError};
 use uuid::Uuid;
 
-use super::{ArchiveError, MissingRange, take::TOPIC_PACKS_MAX};
+use super::{ArchiveError, take::TOPIC_PACKS_MAX};
 
 /// The reason why a backup or a restore has failed, or could not start.
 #[derive(Debug, thiserror::Error)]

@@ -4,47 +4,26 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
+use mainstem_admin_types::backup::{BackupInfo, JobStatus, RestoreFrom};
 use mainstem_broker_core::{Caller, TopicError};
 use mainstem_env::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Archive, BackupError, BackupInfo, RestoreFrom, take::Wanted};
-use crate::Broker;
+use super::{Archive, BackupError, take::Wanted};
+use crate::BackupService;
 
 /// The maximum number of warnings that a backup or restore job keeps in its status. All warnings
 /// are logged.
 const WARNINGS_MAX: usize = 1000;
 
-/// The progress and result of a backup or restore job.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct JobStatus {
-    pub id: Uuid,
-    /// The description of the backup or restore job's current step, or `None` once the job has
-    /// ended.
-    pub step: Option<String>,
-    /// The number of partitions that have finished the current step of the backup or restore.
-    pub done: usize,
-    /// The total number of partitions in the current step of the backup or restore.
-    pub total: usize,
-    /// The bytes of records uploaded, verified or restored so far.
-    pub bytes: u64,
-    /// Notes on anything that the backup or restore left out or changed.
-    pub warnings: Vec<String>,
-    /// The backup that was taken or restored. `None` until the job succeeds.
-    pub backup: Option<BackupInfo>,
-    /// The reason why the backup or restore has failed. `None` while the job runs, and after a
-    /// success.
-    pub error: Option<String>,
-}
-
 /// A node's newest backup or restore job, as sent to other nodes.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct NewestJob {
-    pub(crate) status: JobStatus,
+pub struct NewestJob {
+    pub status: JobStatus,
     /// The monotonic time since the job began, which orders the jobs of different nodes.
-    pub(crate) age: Duration,
+    pub age: Duration,
 }
 
 /// A shared handle on the status of a node's latest backup and restore jobs.
@@ -137,9 +116,9 @@ impl Job {
     }
 }
 
-// === impl Broker ===
+// === impl BackupService ===
 
-impl Broker {
+impl BackupService {
     /// Starts a backup into the store at `url`, with the records of `topics`, or of all topics if
     /// `topics` is empty.
     ///
@@ -155,11 +134,11 @@ impl Broker {
         self.spawn_asked_backup(caller, url, topics, false)
     }
 
-    /// Like [`Broker::start_backup`], even if another machine with this cluster's id has written to
+    /// Like [`Self::start_backup`], even if another machine with this cluster's id has written to
     /// the store. That machine's backups fail from then on.
     ///
     /// # Errors
-    /// As [`Broker::start_backup`].
+    /// As [`Self::start_backup`].
     pub fn take_over_backups(
         &self,
         caller: &Caller,
@@ -190,29 +169,29 @@ impl Broker {
         url: Option<&str>,
         wanted: Wanted,
     ) -> Result<JobStatus, BackupError> {
-        let broker = self.clone();
+        let service = self.clone();
         let archive = self.archive(url)?;
         let is_scheduled = wanted.scheduled;
-        let work = async move { broker.take_backup(&archive, &wanted, &broker.job).await };
+        let work = async move { service.take_backup(&archive, &wanted, &service.job).await };
         self.spawn_job("backup", is_scheduled, work.boxed())
     }
 
     /// Starts restoring a backup from a store.
     ///
     /// # Errors
-    /// As [`Broker::start_backup`].
+    /// As [`Self::start_backup`].
     pub fn start_restore_from(
         &self,
         caller: &Caller,
         asked: RestoreFrom,
     ) -> Result<JobStatus, TopicError> {
         self.check_super_user(caller)?;
-        let broker = self.clone();
+        let service = self.clone();
         let archive = self.archive(Some(&asked.from))?;
         let caller = caller.clone();
         let work = async move {
-            broker
-                .restore_from(&caller, &archive, &asked, &broker.job)
+            service
+                .restore_from(&caller, &archive, &asked, &service.job)
                 .await
         };
         Ok(self.spawn_job("restore", false, work.boxed())?)
@@ -227,7 +206,7 @@ impl Broker {
 
     /// Returns the newest backup or restore job at this node, scheduled or not. A schedule that
     /// cannot start a backup is reported as a failure of age zero.
-    pub(crate) fn newest_job(&self) -> Option<NewestJob> {
+    pub fn newest_job(&self) -> Option<NewestJob> {
         let status = self.job.newest()?;
         let latest = self.job.0.lock();
         let age = match latest.failed_start {

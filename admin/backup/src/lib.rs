@@ -42,9 +42,10 @@ use std::{
 };
 
 use futures_util::{FutureExt, StreamExt, stream};
+use mainstem_admin_types::{backup::MissingRange, bounded};
+use mainstem_broker::Broker;
 use mainstem_broker_core::{
-    Caller, TopicError, query::bounded, tier::RetentionLimits,
-    topics::configs::choices::layers_for_backup,
+    Caller, Core, TopicError, tier::RetentionLimits, topics::configs::choices::layers_for_backup,
 };
 use mainstem_config::TopicConfig;
 use mainstem_log::Ends;
@@ -57,25 +58,20 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::{
-    archive::{Archive, ArchiveError, BackupInfo, Descriptor, MissingRange},
+    archive::{Archive, ArchiveError, Descriptor},
     file::{LINE_BYTES_MAX, Line, Lines},
-    jobs::JobStatus,
-    load::RestoreFrom,
-    overview::{BackupState, Backups},
+    jobs::NewestJob,
     presence_entries::PresenceEntries,
     records::{Chunk, Newest, Page, Store},
     restore::{Begin, Restored},
+    schedule::scheduler,
     user_ids::UserIds,
 };
 use self::{
     error::{BackupError, unavailable},
+    jobs::Job,
     retry::{ends_of, newest_image},
 };
-pub(crate) use self::{
-    jobs::{Job, NewestJob},
-    schedule::{scheduler, start as start_schedule},
-};
-use crate::Broker;
 
 /// The maximum number of concurrent requests by which a backup asks leaders for the ends of
 /// partitions.
@@ -84,6 +80,14 @@ const ENDS_AT_ONCE: usize = 32;
 /// backup object in memory.
 const PARTITIONS_AT_ONCE: usize = 4;
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Takes and restores the backups of one node. Cheap to clone.
+#[derive(Clone)]
+pub struct BackupService {
+    broker: Broker,
+    core: Arc<Core>,
+    job: Job,
+}
 
 /// The metadata in a backup.
 #[derive(Clone, Serialize, Deserialize)]
@@ -257,13 +261,28 @@ impl Retention {
     }
 }
 
-// === impl Broker ===
+// === impl BackupService ===
 
-impl Broker {
+impl BackupService {
+    /// Creates the service, and starts the schedule if one is configured. Jobs and the schedule end
+    /// when the broker closes.
+    ///
+    /// # Errors
+    /// The gauges of backups cannot be registered.
+    pub fn start(broker: Broker) -> Result<Self, prometheus::Error> {
+        let service = Self {
+            core: broker.core().clone(),
+            broker,
+            job: Job::default(),
+        };
+        schedule::start(&service)?;
+        Ok(service)
+    }
+
     /// Requires a super user, because a backup holds every credential and retained message, and a
     /// restore can create any user.
     fn check_super_user(&self, caller: &Caller) -> Result<(), BackupError> {
-        let authorizer = self.security().map(|enabled| enabled.authorizer());
+        let authorizer = self.broker.security().map(|enabled| enabled.authorizer());
         if authorizer.is_none_or(|rules| rules.is_super_user(&caller.principal)) {
             return Ok(());
         }
@@ -370,7 +389,7 @@ impl Broker {
 /// Adds the ends of all non-internal partitions that `known` lacks. Returns false if a partition is
 /// missing because the topic was deleted after `image`.
 async fn add_ends(
-    core: &Arc<mainstem_broker_core::Core>,
+    core: &Arc<Core>,
     image: &Image,
     known: &mut BTreeMap<PartitionId, Ends>,
 ) -> Result<bool, BackupError> {

@@ -8,16 +8,16 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use mainstem_admin_types::backup::{BackupInfo, RestoreFrom};
 use mainstem_broker_core::Caller;
 use mainstem_metadata::{Command, FeatureLevel, RestoredSegment, SegmentCopy, SegmentRecord};
 use mainstem_record::{BrokerId, LeaderEpoch, PartitionId, SegmentId};
 use mainstem_tier::{ObjectError, Store};
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
-    Archive, ArchiveError, BackupError, BackupInfo, Begin, Catalog, Descriptor, Line,
-    PARTITIONS_AT_ONCE, Restored,
+    Archive, ArchiveError, BackupError, Begin, Catalog, Descriptor, Line, PARTITIONS_AT_ONCE,
+    Restored,
     archive::{Exclusions, Partitions, Stored, Verified},
     copy::PACK_OFFSETS_MAX,
     error::Ambiguity,
@@ -25,37 +25,10 @@ use super::{
     jobs::Job,
     writer::{DISPUTE_WARNING, disputed_sequence},
 };
-use crate::Broker;
+use crate::BackupService;
 
 /// The topic config that pauses tiering.
 const PAUSE: &str = "remote.log.copy.disable";
-
-/// A request to restore a backup from a store.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RestoreFrom {
-    /// The URL of the object store that holds the backup to restore.
-    pub from: String,
-    /// The id of the backup, or `None` for the newest.
-    #[serde(default)]
-    pub backup: Option<Uuid>,
-    /// True to continue an unfinished restore of the same backup, as [`Begin::resume`] does.
-    #[serde(default)]
-    pub resume: bool,
-    /// True to restore tiered topics without tiering, as [`Begin::without_tier`] does. Needed only
-    /// for topics whose records are not in the backup.
-    #[serde(default)]
-    pub without_tier: bool,
-    /// The topics that the restore creates without their records.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub skip_topics: BTreeSet<String>,
-    /// Whether the records of corrupt objects are left out, instead of failing the restore.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub skip_damaged: bool,
-    /// The offsets to skip behind each partition's records. With `None`, no offset is used twice.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub offset_gap: Option<u64>,
-}
 
 impl Stored {
     /// Describes a partition's backup objects as the sealed segments that a restore creates. Each
@@ -128,7 +101,7 @@ fn unverified(error: ArchiveError, backup: &Descriptor) -> BackupError {
     BackupError::Unverified { error, advice }
 }
 
-impl Broker {
+impl BackupService {
     pub(super) async fn restore_from(
         &self,
         caller: &Caller,

@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
+use mainstem_admin_types::backup::{BackupInfo, BackupState, Backups};
 use mainstem_broker_security::rfc3339;
 use mainstem_metadata::Image;
-use serde::{Deserialize, Serialize};
 
 use super::{
-    ArchiveError, BackupError, BackupInfo, Descriptor, JobStatus,
+    ArchiveError, BackupError, Descriptor,
     schedule::PAUSED,
     writer::{Standing, Writer},
 };
-use crate::Broker;
+use crate::BackupService;
 
 /// The maximum number of backups that are listed.
 const LISTED_MAX: usize = 1_000;
@@ -21,46 +21,6 @@ const LIST_WAIT: Duration = Duration::from_secs(8);
 /// The age at which a backup is overdue, in intervals. The alert on the age uses the same factor.
 const OVERDUE_INTERVALS: u64 = 2;
 const HOUR_MS: u64 = 3_600_000;
-
-/// The schedule of backups, and this cluster's backups in the schedule's store.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Backups {
-    pub state: BackupState,
-    /// A sentence that explains `state`.
-    pub reason: String,
-    /// `mainstem.backup.url`. `None` if the key is empty.
-    pub url: Option<String>,
-    /// The time between scheduled backups. `None` if none are scheduled.
-    pub interval_ms: Option<u64>,
-    /// The number of scheduled backups that are kept.
-    pub keep: u32,
-    /// The node that runs the schedule.
-    pub node: i32,
-    /// The newest backup or restore job, to any store.
-    pub last_job: Option<JobStatus>,
-    /// The newest 1,000 backups, newest first.
-    pub items: Vec<BackupInfo>,
-}
-
-/// The verdict on the newest backup of all topics.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum BackupState {
-    /// `mainstem.backup.url` is empty.
-    NotConfigured,
-    /// The store has no backup of all topics.
-    None,
-    /// The backup lacks no records and is not overdue. The backup's objects were not read.
-    Good,
-    /// The backup lacks records that were corrupt.
-    Incomplete,
-    /// The backup is older than two intervals.
-    Overdue,
-    /// The store cannot be used, or the schedule is paused or has failed to take a backup that is
-    /// due. Without a schedule, the last job has failed.
-    Failed,
-}
 
 /// The contents of the store.
 pub(super) struct Listing {
@@ -92,11 +52,11 @@ impl Listing {
     }
 }
 
-// === impl Broker ===
+// === impl BackupService ===
 
-impl Broker {
+impl BackupService {
     /// Lists the store of scheduled backups as this node sees it.
-    pub(crate) async fn backup_overview(&self) -> Backups {
+    pub async fn backup_overview(&self) -> Backups {
         let config = &self.core.config;
         let url = config
             .value_of("mainstem.backup.url")

@@ -19,13 +19,14 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use mainstem_admin_types::backup::BackupInfo;
 use mainstem_broker_core::Core;
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::Member;
 use mainstem_tier::{Key, Store};
 
 use super::{
-    Archive, BackupError, BackupInfo, Descriptor,
+    Archive, BackupError, Descriptor,
     archive::{INDEX, PENDING, STATE, keys, pending},
     newest_image,
     writer::disputed_sequence,

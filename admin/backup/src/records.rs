@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use mainstem_admin_types::backup::MissingRange;
 use mainstem_broker_core::{
     Caller, Core, TopicError,
     coordinator::{BatchKind, InternalTopic, ReplayRecord},
@@ -15,13 +16,13 @@ use mainstem_record::{ControlType, Offset, PartitionId, PartitionIndex};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
-    BackupError, MissingRange,
+    BackupError,
     cut::PartitionCut,
     retry::{READ_WAIT_MAX, Retry},
     source::Source,
     unavailable,
 };
-use crate::Broker;
+use crate::BackupService;
 
 /// The bytes of an internal topic's keys and values at which one line of a backup file is full.
 pub(super) const CHUNK_BYTES: usize = 256 << 10;
@@ -120,7 +121,7 @@ impl Store {
             Self::Retained => mqtt::RETAINED_TOPIC,
             Self::Delayed => mqtt::DELAYED_TOPIC,
             Self::Shares => STATE_TOPIC,
-            Self::SetAside => crate::SET_ASIDE_TOPIC,
+            Self::SetAside => mainstem_broker_mqtt::SET_ASIDE_TOPIC,
         }
     }
 
@@ -279,9 +280,9 @@ impl Chunk {
     }
 }
 
-// === impl Broker ===
+// === impl BackupService ===
 
-impl Broker {
+impl BackupService {
     /// Reads a page of an internal `partition`, named by its store and index, starting at `from`. The
     /// pages continue to the log end as of each read, so that a concurrent compaction hides no key.
     ///
@@ -340,13 +341,13 @@ impl Broker {
     /// Has the newest retained messages stored. A backup can do without those of QoS 0, which
     /// nobody has acknowledged.
     async fn store_retained(&self) -> Result<(), BackupError> {
-        if let Err(id) = self.mqtt.store_acknowledged_retained().await {
+        if let Err(id) = self.broker.mqtt().store_acknowledged_retained().await {
             return Err(BackupError::RetainedNotStored(
                 self.core.node.partition_name(id),
             ));
         }
 
-        self.mqtt.store_deferred_retained().await;
+        self.broker.mqtt().store_deferred_retained().await;
         Ok(())
     }
 
@@ -355,7 +356,7 @@ impl Broker {
         if !names_users {
             return Ok(());
         }
-        let Some(users) = self.security().map(|enabled| enabled.users()) else {
+        let Some(users) = self.broker.security().map(|enabled| enabled.users()) else {
             return Ok(());
         };
 

@@ -33,7 +33,7 @@ use super::{
     records::{Blob, CHUNK_BYTES},
     unavailable,
 };
-use crate::Broker;
+use crate::BackupService;
 
 /// Records that wait to be appended, in order, by partition.
 type Pending = BTreeMap<PartitionId, Vec<(EncodedRecord, TimestampMs)>>;
@@ -64,7 +64,7 @@ fn presence_commit_prefix(key: &[u8]) -> Option<&[u8]> {
     (topic == PRESENCE_TOPIC).then_some(prefix)
 }
 
-impl Broker {
+impl BackupService {
     /// Appends the `records` of the backup's partition `source` to the internal topic of `store`.
     pub(super) async fn restore_records(
         &self,
@@ -106,7 +106,7 @@ impl Broker {
         let mut pending = Pending::new();
         for (index, mut records) in by_partition {
             if store == Store::Sessions {
-                let added = mqtt::prepend_vectors(&self.mqtt, home, &mut records).await;
+                let added = mqtt::prepend_vectors(self.broker.mqtt(), home, &mut records).await;
                 added.map_err(|code| unavailable(&self.core, home_id, code))?;
             }
             pending.insert(topic.partition_id(index), encode(records));

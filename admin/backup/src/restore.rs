@@ -28,7 +28,7 @@ use super::{
     gap,
     routes::{check_routes, restore_routes},
 };
-use crate::Broker;
+use crate::BackupService;
 
 /// The maximum number of ACLs, quotas, bans or revoked names that a restore puts into one metadata
 /// command.
@@ -68,9 +68,9 @@ fn continuation(catalog: &Catalog, image: &Image, now_ms: i64) -> Continuation {
     planned
 }
 
-// === impl Broker ===
+// === impl BackupService ===
 
-impl Broker {
+impl BackupService {
     /// Checks that this cluster is empty, and restores the metadata.
     ///
     /// # Errors
@@ -94,7 +94,7 @@ impl Broker {
         stored: &Partitions,
     ) -> Result<Restored, BackupError> {
         self.check_super_user(caller)?;
-        let image = self.newest_image().await?;
+        let image = self.broker.newest_image().await?;
         let catalog = &begin.catalog;
         match image.restore {
             None => {
@@ -219,7 +219,7 @@ impl Broker {
             let delete = Command::DeleteTopic { id: own.id };
             self.core.metadata.propose(delete).await?;
         }
-        Ok(self.newest_image().await?)
+        Ok(self.broker.newest_image().await?)
     }
 
     async fn check_empty(&self, image: &Image, catalog: &Catalog) -> Result<(), BackupError> {
@@ -256,7 +256,7 @@ impl Broker {
             return Err(BackupError::FeatureLevel(too_low));
         }
 
-        if catalog.security.was_enabled && self.security().is_none() {
+        if catalog.security.was_enabled && self.broker.security().is_none() {
             return Err(BackupError::NeedsSecurity);
         }
 
@@ -435,7 +435,7 @@ impl Broker {
         run: Uuid,
     ) -> Result<RestoreState, BackupError> {
         self.check_super_user(caller)?;
-        let image = self.newest_image().await?;
+        let image = self.broker.newest_image().await?;
         match image.restore {
             Some(state) if image.is_restoring_in(run) => Ok(state),
             _ => Err(BackupError::TakenOver),
@@ -463,7 +463,7 @@ impl Broker {
             }
         }
 
-        let users = self.security().map(|enabled| enabled.users());
+        let users = self.broker.security().map(|enabled| enabled.users());
         let now = self.core.env.wall_ms();
         let backed_up = chunk
             .records

@@ -1,7 +1,8 @@
 //! Restores the MQTT routes, in the order in which the routes were changed.
 
-use mainstem_broker_core::tier::{
-    RouteAction, RouteConflict, RoutePlanner, RouteSource, SourceTopic, check_route_fits,
+use mainstem_broker_core::{
+    Core,
+    tier::{RouteAction, RouteConflict, RoutePlanner, RouteSource, SourceTopic, check_route_fits},
 };
 use mainstem_broker_mapping::loses_topics;
 use mainstem_metadata::{
@@ -10,7 +11,6 @@ use mainstem_metadata::{
 };
 
 use super::{BackupError, Catalog};
-use crate::Core;
 
 fn planner(catalog: &Catalog) -> RoutePlanner<'_> {
     RoutePlanner {

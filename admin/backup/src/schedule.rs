@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use mainstem_admin_types::backup::{BackupState, JobStatus};
 use mainstem_broker_core::gauges::count;
 use mainstem_config::TierUrl;
 use mainstem_env::metric;
@@ -12,12 +13,12 @@ use prometheus::IntGauge;
 use uuid::Uuid;
 
 use super::{
-    Archive, BackupError, BackupState, JobStatus,
+    Archive, BackupError,
     overview::Listing,
     take::Wanted,
     writer::{Standing, Writer},
 };
-use crate::Broker;
+use crate::BackupService;
 
 /// The minimum interval at which the backup schedule checks the store for a due backup, which is
 /// also the delay before a retry. `LOOK_MS_MAX` is the maximum.
@@ -28,7 +29,7 @@ pub(super) const PAUSED: &str = "scheduled backups are paused after a restore; `
     mainstem.backup.url resumes them";
 
 struct Schedule {
-    broker: Broker,
+    service: BackupService,
     age: IntGauge,
     interval: IntGauge,
     failing: IntGauge,
@@ -40,7 +41,7 @@ struct Schedule {
 }
 
 /// Returns the broker that takes the scheduled backups.
-pub(crate) fn scheduler(image: &Image) -> Option<BrokerId> {
+pub fn scheduler(image: &Image) -> Option<BrokerId> {
     image
         .brokers
         .values()
@@ -51,8 +52,8 @@ pub(crate) fn scheduler(image: &Image) -> Option<BrokerId> {
 
 /// Registers the gauges of backups, and starts the task that takes scheduled backups if a schedule
 /// is configured.
-pub(crate) fn start(broker: &Broker) -> Result<(), prometheus::Error> {
-    let core = &broker.core;
+pub(crate) fn start(service: &BackupService) -> Result<(), prometheus::Error> {
+    let core = &service.core;
     let age = metric!(core.registry, IntGauge "mainstem_backup_age_seconds",
         "Age of the newest complete backup of all topics at mainstem.backup.url; 0 unless this \
          node schedules backups"
@@ -70,7 +71,7 @@ pub(crate) fn start(broker: &Broker) -> Result<(), prometheus::Error> {
     }
 
     let schedule = Schedule {
-        broker: broker.clone(),
+        service: service.clone(),
         age,
         interval,
         failing,
@@ -87,7 +88,7 @@ pub(crate) fn start(broker: &Broker) -> Result<(), prometheus::Error> {
 
 impl Schedule {
     async fn run(mut self) {
-        let core = self.broker.core.clone();
+        let core = self.service.core.clone();
         let interval_ms = core.config.backup.interval_ms;
         let pause = Duration::from_millis((interval_ms / 10).clamp(LOOK_MS_MIN, LOOK_MS_MAX));
         loop {
@@ -97,14 +98,14 @@ impl Schedule {
                 self.age.set(0);
                 self.interval.set(0);
                 self.failing.set(0);
-                self.broker.job.set_failed_start(None);
-                self.broker.job.set_fault(None);
+                self.service.job.set_failed_start(None);
+                self.service.job.set_fault(None);
                 continue;
             }
 
             // The gauge is set before the check, because the check retries a failed backup
             // immediately.
-            let newest = self.broker.job.newest().unwrap_or_default();
+            let newest = self.service.job.newest().unwrap_or_default();
             if newest.step.is_none() {
                 self.failing.set(newest.error.is_some().into());
             }
@@ -113,14 +114,14 @@ impl Schedule {
                 tracing::warn!(%error, "failed to start the scheduled backup");
                 self.failing.set(1);
                 let text = format!("failed to start the scheduled backup: {error}");
-                self.broker.job.set_fault(Some(text.clone()));
+                self.service.job.set_fault(Some(text.clone()));
                 JobStatus {
                     id: Uuid::from_bytes(core.env.random_uuid()),
                     error: Some(text),
                     ..JobStatus::default()
                 }
             });
-            self.broker.job.set_failed_start(failure);
+            self.service.job.set_failed_start(failure);
 
             let now_ms = core.env.wall_ms();
             let age_ms = now_ms.saturating_sub(*self.since_ms.get_or_insert(now_ms));
@@ -132,8 +133,8 @@ impl Schedule {
     /// Whether this node should take scheduled backups. A cluster without topics may be waiting for
     /// a restore, and must not add an empty backup.
     fn is_wanted_here(&self) -> bool {
-        let core = &self.broker.core;
-        let image = self.broker.core.image();
+        let core = &self.service.core;
+        let image = self.service.core.image();
         scheduler(&image) == Some(core.node_id())
             && image
                 .topics_by_id
@@ -142,14 +143,14 @@ impl Schedule {
     }
 
     async fn look(&mut self) -> Result<(), BackupError> {
-        let core = &self.broker.core;
-        let image = self.broker.core.image();
+        let core = &self.service.core;
+        let image = self.service.core.image();
         // This is read before the listing, because a job that ends during the listing may be
         // missing from the result.
-        let is_busy = self.broker.job.is_running();
+        let is_busy = self.service.job.is_running();
         let archive = match self.archive.take() {
             Some(archive) => archive,
-            None => self.broker.archive(None)?,
+            None => self.service.archive(None)?,
         };
         let archive = self.archive.insert(archive);
 
@@ -181,12 +182,12 @@ impl Schedule {
         self.is_paused = is_paused;
 
         let interval_ms = Some(core.config.backup.interval_ms);
-        let fault = match self.broker.judge(&listing, interval_ms) {
+        let fault = match self.service.judge(&listing, interval_ms) {
             // The first backup is due, and either arrives or fails.
             (BackupState::Good | BackupState::None, _) => None,
             (_, reason) => Some(reason),
         };
-        self.broker.job.set_fault(fault);
+        self.service.job.set_fault(fault);
 
         // A backup is also due if the clock has been set back by the interval.
         let is_old =
@@ -197,7 +198,7 @@ impl Schedule {
                 scheduled: true,
                 takes_over: false,
             };
-            self.broker.spawn_backup(None, wanted)?;
+            self.service.spawn_backup(None, wanted)?;
         }
         Ok(())
     }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use mainstem_admin_types::backup::{BackupInfo, MissingRange};
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{PartitionId, TopicId};
 use mainstem_replication::Throttle;
@@ -16,8 +17,7 @@ use mainstem_tier::{Key, Store as ObjectStore, Upload, list_partitions};
 use uuid::Uuid;
 
 use super::{
-    Archive, BackupError, BackupInfo, Catalog, Descriptor, Line, Lines, MissingRange,
-    PARTITIONS_AT_ONCE, Store,
+    Archive, BackupError, Catalog, Descriptor, Line, Lines, PARTITIONS_AT_ONCE, Store,
     archive::STATE,
     copy::{Copied, Copier},
     cut::{Cut, PartitionCut},
@@ -25,7 +25,7 @@ use super::{
     prune::Lock,
     writer::{DISPUTE_WARNING, Writer, disputed_sequence},
 };
-use crate::Broker;
+use crate::BackupService;
 
 /// The maximum number of passes that one backup makes over the partitions when compaction
 /// interferes. Each pass is shorter than the previous one.
@@ -113,7 +113,7 @@ fn missing_ranges(catalog: &Catalog, copied: &[Copied]) -> Result<Vec<MissingRan
     }
 }
 
-impl Broker {
+impl BackupService {
     /// Takes a backup, and then prunes the backups and data that are no longer needed.
     pub(super) async fn take_backup(
         &self,

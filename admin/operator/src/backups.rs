@@ -1,14 +1,18 @@
 //! Reports the status of backups from any node. Only the broker that runs scheduled backups knows
 //! their status, so other nodes ask that broker.
 
-use mainstem_broker_core::query::{common::Error, fanout};
+use mainstem_admin_backup::scheduler;
+use mainstem_admin_types::{
+    backup::{BackupState, Backups, JobStatus},
+    common::Error,
+};
+use mainstem_broker_core::query::fanout;
 use mainstem_metadata::FeatureLevel;
 
 use super::{
     Operator,
     rpc::{Answer, Request, unexpected},
 };
-use crate::backup::{BackupState, Backups, JobStatus, scheduler};
 
 impl Operator {
     /// Returns the schedule, the backups in the schedule's store, and a verdict. The broker that
@@ -46,7 +50,7 @@ impl Operator {
     /// A job that is running on this node always wins. Otherwise, from feature level 4, the result
     /// is the more recently started of this node's job and the scheduling broker's job.
     async fn newest_backup_job(&self) -> Result<Option<JobStatus>, Error> {
-        let own = self.0.broker.newest_job();
+        let own = self.0.backups.newest_job();
         let image = self.core().image();
         let is_running = own.as_ref().is_some_and(|job| job.status.step.is_some());
         let asks = !is_running && image.feature_level >= FeatureLevel::V4;

@@ -5,13 +5,14 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use mainstem_broker_core::{Caller, query::common::Error};
-use mainstem_broker_mqtt::mqtt_api::{MqttTopicRate, Ranking, check_ranking_limit};
-
-use super::{
-    Operator,
-    api::{Grouping, Origin, ReadRecords, Search, Selector, Start},
+use mainstem_admin_types::{
+    common::Error,
+    mqtt::{MqttTopicRate, Ranking, check_ranking_limit},
+    operator::{Grouping, Origin, ReadRecords, Search, Selector, Start},
 };
+use mainstem_broker_core::Caller;
+
+use super::Operator;
 
 const SECOND_MS: i64 = 1_000;
 const WINDOW_S: i64 = 10;

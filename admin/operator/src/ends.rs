@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_admin_types::operator::Origin;
 use mainstem_broker_core::{leader_of, query::fanout};
 use mainstem_record::{BrokerId, Offset, PartitionId, TimestampMs};
 use serde::{Deserialize, Serialize};
 
 use super::{
     Operator,
-    api::Origin,
     rpc::{Answer, Request},
     topics::sealed_bytes,
 };

@@ -2,22 +2,19 @@
 //!
 //! Only a leader knows a partition's end, and only a coordinator knows a group. The node that
 //! receives a request therefore asks those nodes ([`fanout`], [`rpc`]), and keeps no state between
-//! pages ([`page`]). Admin HTTP checks the caller's right to the cluster. This module checks the
+//! pages ([`page`]). Admin HTTP checks the caller's right to the cluster. This crate checks the
 //! rights to topics and groups, as for the equivalent Kafka request.
 
-pub mod api;
 mod backups;
 mod busiest_topics;
 mod change;
 mod ends;
 mod groups;
-mod numbers;
 mod produce;
 mod records;
 mod registry;
 mod rpc;
 mod schemas;
-mod search;
 mod setup;
 mod topics;
 mod traffic;
@@ -26,16 +23,18 @@ mod usage;
 
 use std::sync::Arc;
 
-use mainstem_broker_core::{
-    Caller, Core, TopicRef,
-    query::{common::Error, fanout},
-    rights::Op,
-};
+use mainstem_admin_backup::BackupService;
+use mainstem_admin_types::common::Error;
+use mainstem_broker::Broker;
+use mainstem_broker_core::{Caller, Core, TopicRef, query::fanout, rights::Op};
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::Topic;
 use mainstem_record::{PartitionId, PartitionIndex};
 
-use crate::Broker;
+pub use self::{
+    change::config_loss,
+    records::{Condition, is_backward},
+};
 
 /// The handle for the admin API's operations on topics, records and groups. Cheap to clone.
 #[derive(Clone)]
@@ -43,6 +42,7 @@ pub struct Operator(Arc<OperatorState>);
 
 struct OperatorState {
     broker: Broker,
+    backups: BackupService,
     first_unread: groups::FirstUnread,
     lag_samples: groups::LagSamples,
     history: usage::History,
@@ -85,9 +85,10 @@ fn denied(caller: &Caller, operation: Operation, resource: Resource<'_>) -> Erro
 impl Operator {
     /// Creates the operator, which serves requests from other nodes until the last handle is
     /// dropped.
-    pub fn start(broker: Broker) -> Self {
+    pub fn start(broker: Broker, backups: BackupService) -> Self {
         let shared = Arc::new(OperatorState {
             broker,
+            backups,
             first_unread: groups::FirstUnread::default(),
             lag_samples: groups::LagSamples::default(),
             history: usage::History::default(),

@@ -8,12 +8,13 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use mainstem_admin_types::{
+    common::{Binary, Error},
+    operator::{NewRecord, PRODUCE_RECORDS_MAX, Position, Produce, Produced},
+};
 use mainstem_broker_core::{
     Acks, Caller, ErrorCode, ProduceError, TopicRef, leader_of,
-    query::{
-        common::{Binary, Error},
-        fanout::{self, Failure},
-    },
+    query::fanout::{self, Failure},
     rights::{Rights, op},
 };
 use mainstem_broker_security::{Operation, Resource};
@@ -24,9 +25,7 @@ use mainstem_record::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Operator,
-    api::{NewRecord, PRODUCE_RECORDS_MAX, Position, Produce, Produced},
-    partitions_of,
+    Operator, partitions_of,
     rpc::{Answer, Request, unexpected},
 };
 

@@ -5,7 +5,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use mainstem_broker_core::query::common::Error;
+use mainstem_admin_types::common::Error;
 use mainstem_env::Env;
 use mainstem_http_client::{Registry, RegistryOptions, context_of};
 use mainstem_payload::{Format, Schema};

@@ -3,17 +3,24 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use mainstem_admin_backup::NewestJob;
+use mainstem_admin_types::{
+    backup::Backups,
+    common::{Binary, Error},
+    operator::{
+        Config, ConfigsAltered, NodeSample, NodeTraffic, NodeUsage, OpenTransaction, TopicRates,
+    },
+    security::Denial,
+};
 use mainstem_broker_core::{
     Caller, Core, Protocol,
     query::{
-        common::{Binary, Error},
         fanout::Responder,
         page::{Range, Scan},
     },
     rights::UNCHECKED,
-    traffic::TopicRates,
 };
-use mainstem_broker_security::{BanTarget, Denial};
+use mainstem_broker_security::BanTarget;
 use mainstem_env::BoxFuture;
 use mainstem_peers::Service;
 use mainstem_record::{PartitionId, TopicId};
@@ -21,13 +28,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Operator, OperatorState,
-    api::{Config, ConfigsAltered, NodeSample, NodeTraffic, NodeUsage, OpenTransaction},
     change::Task,
     ends::Bounds,
     groups::{Commit, ReadPosition, Snapshot, Unread},
     produce::Appended,
 };
-use crate::backup::{Backups, NewestJob};
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -143,12 +148,12 @@ impl Responder for OperatorState {
                     Answer::RatesOfTopics(topics.iter().map(|id| traffic.rates(*id)).collect())
                 }
                 Request::Backups => {
-                    Answer::Backups(Box::new(Box::pin(here.0.broker.backup_overview()).await))
+                    Answer::Backups(Box::new(Box::pin(here.0.backups.backup_overview()).await))
                 }
                 Request::Usage => Answer::Usage(Box::new(here.own_usage())),
                 Request::History => Answer::History(here.own_history()),
                 Request::Transactions => Answer::Transactions(here.own_transactions()?),
-                Request::BackupJob => Answer::BackupJob(here.0.broker.newest_job().map(Box::new)),
+                Request::BackupJob => Answer::BackupJob(here.0.backups.newest_job().map(Box::new)),
             })
         })
     }

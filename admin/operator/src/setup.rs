@@ -4,94 +4,26 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_admin_types::{
+    common::Error,
+    operator::{AlterTopic, DeclareTopic, NodeDefaults, StoredLink, StoredSetup, StoredTopic},
+};
 use mainstem_broker_core::{
     Caller, NewTopicRequest, TopicError,
-    query::{common::Error, fanout},
+    query::fanout,
     topics::{self, Replicas, configs::choices},
 };
 use mainstem_broker_security::Resource;
 use mainstem_config::topic_keys;
-use mainstem_metadata::{
-    ConfigLayers, FeatureLevel, Image, MIN_INSYNC_CONFIG, Topic, TopicOrigin, links::LinkSpec,
-};
-use serde::{Deserialize, Serialize};
+use mainstem_metadata::{ConfigLayers, FeatureLevel, Image, MIN_INSYNC_CONFIG, Topic, TopicOrigin};
 
 use super::{
     Operator,
-    api::{AlterTopic, NewTopic},
     rpc::{Answer, Request, unexpected},
 };
 
 /// The replication factor of a topic that names none, if there are enough brokers.
 const REPLICAS_USUAL: usize = 3;
-
-/// The topics, configs and links of a cluster as they are stored.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct StoredSetup {
-    /// The name of the bootstrap user. `None` without security.
-    pub bootstrap_user: Option<String>,
-    /// The name of the user who asks.
-    pub caller: String,
-    /// The distinct defaults of the nodes, beginning with those of this node.
-    pub nodes: Vec<NodeDefaults>,
-    /// The brokers that have not reported their defaults.
-    pub silent_nodes: Vec<i32>,
-    /// The broker configs that were set for all nodes.
-    pub configs: BTreeMap<String, String>,
-    /// This node's `mqtt.created.topic.retention.ms`. `None` from a node of an older release.
-    pub created_topic_retention_ms: Option<i64>,
-    /// Whether the Denies of a removed user's roles stay with the name, as they do from feature
-    /// level 8.
-    #[serde(default)]
-    pub keeps_role_denies: bool,
-    /// The removed users that keep such a Deny, each with its roles that have one.
-    #[serde(default)]
-    pub removed_with_denies: BTreeMap<String, Vec<String>>,
-    /// All topics except the internal ones.
-    pub topics: BTreeMap<String, StoredTopic>,
-    pub links: BTreeMap<String, StoredLink>,
-}
-
-/// The layers of one node that lie below and above the configs of the cluster.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeDefaults {
-    /// The defaults that the node's own configuration changes, by topic config.
-    pub configured: BTreeMap<String, String>,
-    /// The broker configs that were set for this node alone.
-    pub dynamic: BTreeMap<String, String>,
-}
-
-/// A topic, with the configs that users have set apart from those that the broker has chosen.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct StoredTopic {
-    pub origin: TopicOrigin,
-    pub partitions: usize,
-    pub replication_factor: i16,
-    /// Whether the topic has the factor that it would get now, or is growing towards that factor.
-    pub has_default_replication: bool,
-    /// Whether the topic was created automatically, and has the partitions of such a topic.
-    pub is_automatic: bool,
-    pub configs: ConfigLayers,
-}
-
-/// The definition of a link.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredLink {
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub paused: bool,
-    pub options: LinkSpec,
-}
-
-/// A request to create a topic of a set-up file.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct DeclareTopic {
-    pub topic: NewTopic,
-    /// `Admin` as for `topic create`, `AutoCreated` as for a route, or `DeadLetters`.
-    pub origin: TopicOrigin,
-    #[serde(default)]
-    pub dry_run: bool,
-}
 
 impl Operator {
     /// Returns the newest set-up. Afterwards this node's listings are up to date too.

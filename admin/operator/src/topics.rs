@@ -2,15 +2,16 @@
 
 use std::{ops::Bound, sync::Arc};
 
+use mainstem_admin_types::{
+    common::{Error, Page},
+    name_search::NameSearch,
+    operator::{Config, NewTopic, Partition, Replica, Segment, SegmentState, Topic, TopicDetails},
+};
 use mainstem_broker_core::{
     Caller, ConfigEntry, ConfigResource, ConfigSource, NewTopicRequest, TopicError, TopicRef,
     leader_of,
     partition::maintenance::disk_share,
-    query::{
-        common::{Error, Page, Paging},
-        name_search::NameSearch,
-        page::{self, EXAMINED_MAX},
-    },
+    query::page::{self, EXAMINED_MAX, Paging},
     rights::op,
 };
 use mainstem_broker_security::{Operation, Resource};
@@ -18,13 +19,7 @@ use mainstem_config::readable_value;
 use mainstem_metadata::{self as metadata, Image, PartitionRecord, SegmentRecord};
 use mainstem_record::{BrokerId, PartitionId};
 
-use super::{
-    Operator,
-    api::{Config, NewTopic, Partition, Replica, Segment, SegmentState, Topic, TopicDetails},
-    ends::Ends,
-    partitions_of,
-    rpc::unexpected,
-};
+use super::{Operator, ends::Ends, partitions_of, rpc::unexpected};
 
 pub(super) fn sealed_bytes(record: &PartitionRecord) -> u64 {
     record.segments.iter().map(|segment| segment.bytes).sum()

@@ -2,20 +2,18 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use mainstem_broker_core::{
-    Caller,
-    query::{
-        common::{Error, Page},
-        fanout,
-    },
+use mainstem_admin_types::{
+    common::{Error, Page},
+    operator::{NodeTraffic, RatedTopic, Rates, Reports, Topic, TopicRates, Traffic},
+    security::Denial,
 };
-use mainstem_broker_security::{BanTarget, Denial, Operation};
+use mainstem_broker_core::{Caller, query::fanout};
+use mainstem_broker_security::{BanTarget, Operation};
 use mainstem_metadata::FeatureLevel;
 use prometheus::proto::MetricFamily;
 
 use super::{
     Operator,
-    api::{NodeTraffic, RatedTopic, Rates, Reports, Topic, TopicRates, Traffic},
     rpc::{Answer, Request},
 };
 

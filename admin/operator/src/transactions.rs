@@ -1,18 +1,18 @@
 //! Lists the open transactions of all coordinators.
 
+use mainstem_admin_types::{
+    common::{Error, Page},
+    operator::OpenTransaction,
+};
 use mainstem_broker_core::{
     Caller,
-    query::{
-        common::{Error, Page, Paging},
-        fanout,
-    },
+    query::{fanout, page::Paging},
 };
 use mainstem_broker_groups::TransactionFilter;
 use mainstem_broker_security::{Operation, Resource};
 
 use super::{
     Operator,
-    api::OpenTransaction,
     rpc::{Answer, Request},
 };
 

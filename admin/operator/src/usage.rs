@@ -7,13 +7,13 @@ use std::{
     time::Duration,
 };
 
+use mainstem_admin_types::operator::{MemoryUse, NodeSample, NodeUsage, Reports};
 use mainstem_env::MemoryKind;
 use parking_lot::Mutex;
 use prometheus::proto::{Metric, MetricFamily};
 
 use super::{
     Operator,
-    api::{MemoryUse, NodeSample, NodeUsage, Reports},
     rpc::{Answer, Request},
 };
 
@@ -202,10 +202,12 @@ impl Operator {
 
 #[cfg(test)]
 mod tests {
-    use mainstem_broker_core::query::common::Unreachable;
+    use mainstem_admin_types::{
+        common::Unreachable,
+        operator::{NodeTraffic, Traffic},
+    };
 
     use super::*;
-    use crate::operator::api::{NodeTraffic, Traffic};
 
     fn sample(minute: i64) -> NodeSample {
         NodeSample {

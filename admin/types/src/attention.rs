@@ -4,8 +4,6 @@
 use mainstem_record::BrokerId;
 use serde::{Deserialize, Serialize};
 
-use crate::advisory::Advisory;
-
 /// One finding that an operator should know of.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Attention {
@@ -45,8 +43,16 @@ pub enum Severity {
     Note,
 }
 
+/// A node's own advisory, as `/status` shows it.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Advisory {
+    /// `Degraded` or `Note`.
+    pub severity: Severity,
+    pub text: String,
+}
+
 impl Attention {
-    pub(super) fn of_cluster(kind: Kind, severity: Severity, text: String) -> Self {
+    pub fn of_cluster(kind: Kind, severity: Severity, text: String) -> Self {
         Self {
             kind,
             subject: None,
@@ -58,7 +64,7 @@ impl Attention {
     }
 
     /// Creates a finding about `node`. `predicate` continues the sentence, as in `is down`.
-    pub(super) fn of_node(node: BrokerId, severity: Severity, predicate: &str) -> Self {
+    pub fn of_node(node: BrokerId, severity: Severity, predicate: &str) -> Self {
         Self {
             kind: Kind::Node,
             subject: Some(node.to_string()),
@@ -70,7 +76,7 @@ impl Attention {
     }
 
     /// Converts an advisory in a node's status.
-    pub(super) fn of_advisory(node: BrokerId, advisory: &Advisory) -> Self {
+    pub fn of_advisory(node: BrokerId, advisory: &Advisory) -> Self {
         Self {
             severity: advisory.severity,
             ..Self::of_fault(node, &advisory.text)
@@ -78,8 +84,8 @@ impl Attention {
         .into_advisory()
     }
 
-    /// Marks the finding as an [advisory](crate::advisory), which never impairs a cluster.
-    pub(super) fn into_advisory(self) -> Self {
+    /// Marks the finding as an [`Advisory`], which never impairs a cluster.
+    pub fn into_advisory(self) -> Self {
         Self {
             severity: self.severity.max(Severity::Degraded),
             advisory: true,
@@ -88,7 +94,7 @@ impl Attention {
     }
 
     /// Converts a line of `degraded` in a node's status, whose first word names the faulty part.
-    pub(super) fn of_fault(node: BrokerId, fault: &str) -> Self {
+    pub fn of_fault(node: BrokerId, fault: &str) -> Self {
         let mut words = fault.split(' ');
         let (kind, subject) = match words.next() {
             Some("link") => (Kind::Link, words.next().map(str::to_owned)),

@@ -3,8 +3,6 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 
-use crate::{ErrorCode, TopicError};
-
 /// The number of items in a page unless the caller asks for another.
 pub const PAGE_ITEMS_DEFAULT: usize = 100;
 /// The maximum number of items in a page.
@@ -33,15 +31,6 @@ pub enum Error {
     Unavailable(String),
 }
 
-/// A request for one page of a listing.
-#[derive(Debug, Clone)]
-pub struct Paging {
-    /// The [`Page::next`] of the previous page.
-    pub cursor: Option<String>,
-    /// The maximum number of items, from 1 to [`PAGE_ITEMS_MAX`].
-    pub limit: usize,
-}
-
 /// One part of a listing. A page may be short or empty even though more items follow.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Page<T> {
@@ -68,17 +57,6 @@ pub enum Binary {
     Text(String),
     /// Any bytes, in the standard alphabet with padding.
     Base64(String),
-}
-
-impl From<TopicError> for Error {
-    fn from(TopicError { code, message }: TopicError) -> Self {
-        match code {
-            ErrorCode::UnknownTopicOrPartition => Self::NotFound(message),
-            ErrorCode::TopicAlreadyExists => Self::Conflict(message),
-            _ if code.is_retriable() => Self::Unavailable(message),
-            _ => Self::Invalid(message),
-        }
-    }
 }
 
 // === impl Page ===

@@ -1,10 +1,10 @@
-//! The types in which the admin API reports a link to operators.
+//! The requests that change a link, and the types in which the admin API reports one.
 
 use std::collections::BTreeMap;
 
+use mainstem_metadata::links::LinkSpec;
 use serde::{Deserialize, Serialize};
-
-use crate::LinkSpec;
+use serde_json::{Map, Value};
 
 /// The state of a link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ pub struct Status {
     pub last_error: Option<String>,
     /// The record that `skip` would pass.
     pub blocked_record: Option<String>,
-    /// The MQTT topic of a message that the two fields above name; see [`crate::Links::shown_to`].
+    /// The MQTT topic of a message that the two fields above name; see `Links::shown_to`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named_topic: Option<String>,
     /// The unacknowledged records, and the unread records of the link's partitions.
@@ -116,6 +116,70 @@ pub struct Rewound {
     pub counts: ResendCounts,
     /// Warnings for the operator.
     pub notes: Vec<String>,
+}
+
+/// The body of `/links/add`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AddLink {
+    pub name: String,
+    pub options: LinkSpec,
+    #[serde(default)]
+    pub paused: bool,
+    /// Whether to test the connection first. True by default.
+    pub check: Option<bool>,
+}
+
+/// The body of `/links/alter`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AlterLink {
+    pub name: String,
+    /// The options that change. Null restores the default.
+    pub options: Map<String, Value>,
+    pub check: Option<bool>,
+}
+
+/// The body of `/links/skip`. Defaults are not serialized, because a node of an earlier release
+/// rejects unknown fields.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SkipLink {
+    pub name: String,
+    /// The topic whose first set-aside message is deleted. `None` passes the blocked record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic: Option<String>,
+    /// True to delete all set-aside messages of `topic`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all: bool,
+}
+
+/// The body of `/links/retry`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RetryLink {
+    pub name: String,
+    /// The topic whose set-aside messages are sent. `None` stands for all topics.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic: Option<String>,
+}
+
+/// The body of `/links/rewind`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RewindLink {
+    pub name: String,
+    /// The time from which the records are sent again, in milliseconds since the Unix epoch.
+    pub to_ms: i64,
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The body or query of the other routes of one link.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LinkName {
+    pub name: String,
 }
 
 impl State {

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use mainstem_broker::{
-    mqtt_api::Binary,
-    operator_api::{Decoded, Excerpt, Parts, Record, SearchPage},
-};
 use serde::{Deserialize, Serialize};
+
+use crate::{
+    common::Binary,
+    operator::{Decoded, Excerpt, Parts, Record, SearchPage},
+};
 
 /// The requested parts of a record. A part that is null, or that the caller may not see, is absent.
 #[derive(Debug, Serialize, Deserialize)]
@@ -44,6 +45,16 @@ pub struct RowPage {
     rows: Vec<Row>,
     #[serde(flatten)]
     found: SearchPage<Row>,
+}
+
+/// A record of a read with `all_fields`.
+#[derive(Serialize, Deserialize)]
+pub struct FlatRecord {
+    #[serde(flatten)]
+    pub record: Record,
+    /// The text of each field, by path. `None` if the payload exceeds a limit or lacks its schema.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub all_fields: Option<BTreeMap<String, String>>,
 }
 
 impl Row {

@@ -4,34 +4,16 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use mainstem_broker::{
-    mqtt_api::{AccessFailures, Unreachable},
-    security::{
-        Acl, BanTarget, Denial, EntityName, Operation, PatternType, Permission, QuotaEntity,
-        QuotaKey, ResourceType,
-    },
+use mainstem_metadata::security::{
+    Acl, BanTarget, EntityName, Operation, PatternType, Permission, QuotaEntity, QuotaKey,
+    ResourceType,
 };
 use serde::{Deserialize, Serialize};
-
-use crate::certificates::AtNode;
 
 /// The maximum number of users in one page of `GET /users`.
 pub const USERS_PAGE_MAX: usize = 100_000;
 /// The `resource` of `GET /acls/check` whose `name` is an MQTT topic or filter.
 pub const MQTT_RESOURCE: &str = "mqtt";
-
-/// The body of `GET /denials`.
-#[derive(Serialize, Deserialize)]
-pub struct Denials {
-    /// The denied operations, newest first.
-    pub items: Vec<Denial>,
-    #[serde(flatten)]
-    pub failures: AccessFailures,
-    /// The client certificates that handshakes have rejected, newest first.
-    #[serde(default)]
-    pub rejected_certificates: Vec<AtNode<mainstem_net::RejectedCertificate>>,
-    pub unreachable: Vec<Unreachable>,
-}
 
 /// The body of a rejection.
 #[derive(Serialize, Deserialize)]
@@ -87,7 +69,7 @@ pub struct SetUser {
     pub keep_old_seconds: Option<std::num::NonZeroU32>,
     /// If absent, a new user gets no roles, and an existing user's roles stay unchanged.
     pub roles: Option<Vec<String>>,
-    /// Accepts roles, and the name of a new user, that look like [`slips`](crate::slips).
+    /// Accepts roles, and the name of a new user, that look like [`slips`](mainstem_admin_api::slips).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub verbatim: bool,
 }
@@ -262,7 +244,7 @@ pub struct RemoveQuotas {
     pub keys: Vec<QuotaKey>,
 }
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BanKind {
     /// A user name.
@@ -327,6 +309,28 @@ pub fn operation(name: &str) -> Result<Operation, String> {
 pub fn unknown(what: &str, name: &str, all: impl Iterator<Item = &'static str>) -> String {
     let all = all.collect::<Vec<_>>().join(", ");
     format!("unknown {what} `{name}`, expected one of {all}")
+}
+
+/// An operation that the ACLs have denied, with a count of repeats.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Denial {
+    /// The time of the last repeat, in milliseconds since the Unix epoch.
+    pub time_ms: i64,
+    /// The node that decided.
+    pub node: i32,
+    pub principal: String,
+    /// The client's IP address.
+    pub host: String,
+    /// Empty if the client had no id.
+    pub client_id: String,
+    /// `kafka`, `mqtt` or `admin`.
+    pub protocol: String,
+    /// The operation's name, as in the audit log.
+    pub operation: String,
+    /// The resource as in the audit log, such as `topic orders` or `mqtt:sensors/a`.
+    pub resource: String,
+    /// The number of times that the operation was denied.
+    pub count: u64,
 }
 
 // === impl Rule ===

@@ -165,6 +165,7 @@ async fn serve(env: Env, config: Arc<Config>) -> Outcome<(Node, SocketAddr)> {
         quotas: node.broker.as_ref().map(|broker| broker.quotas().clone()),
         broker: node.broker.clone(),
         operator: node.operator.clone(),
+        backups: node.backups.clone(),
         links: node.links.clone(),
         tls: Vec::new(),
         device_files: None,

@@ -74,7 +74,6 @@ pub use crate::{
     caller::{Caller, Principal, Protocol},
     cluster::{
         brokers::{BrokerEndpoint, ClusterInfo, KAFKA_LISTENER, LeaderHint, leader_of},
-        decommission::{DrainState, DrainStatus},
         election::{Election, replicas_of},
         log_dir::LogDir,
         quorum::{Quorum, QuorumReplica},
@@ -96,9 +95,7 @@ pub use crate::{
         },
         source::FetchSubscription,
     },
-    tier::{
-        RestoreStatus, TierDown, TierStatus, TopicOutcome, open_store, restore_status, tier_status,
-    },
+    tier::{TierDown, open_store, restore_status, tier_status},
     topics::{
         CreatedTopic, MutationQuota, NewPartitionsRequest, NewTopicRequest, TopicError, TopicRef,
         configs::{AlterOp, ConfigEntry, ConfigResource, ConfigSource},

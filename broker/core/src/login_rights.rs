@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstem_admin_types::mqtt::{ShownRights, ShownRule};
 
 use crate::codec::{Reader, Writer};
 
@@ -150,6 +151,34 @@ impl LoginRights {
             Some(None)
         } else {
             Some(Some(Arc::new(Self::decode(reader.bytes()?)?)))
+        }
+    }
+}
+
+impl From<&LoginRights> for ShownRights {
+    fn from(rights: &LoginRights) -> Self {
+        Self {
+            is_superuser: rights.allows_all,
+            roles: rights.roles.clone(),
+            acl: rights.rules.iter().map(ShownRule::from).collect(),
+            denies_rest: rights.denies_rest,
+        }
+    }
+}
+
+impl From<&LoginRule> for ShownRule {
+    fn from(rule: &LoginRule) -> Self {
+        let action = match (rule.on_publish, rule.on_subscribe) {
+            (true, true) => "all",
+            (true, false) => "publish",
+            (false, _) => "subscribe",
+        };
+        Self {
+            permission: if rule.is_allow { "allow" } else { "deny" }.to_owned(),
+            action: action.to_owned(),
+            topic: format!("{}{}", if rule.is_exact { "eq " } else { "" }, rule.topic),
+            qos: (0..=2).filter(|qos| rule.qos & (1 << qos) != 0).collect(),
+            retain: rule.retain,
         }
     }
 }

@@ -3,22 +3,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dashmap::DashMap;
+use mainstem_admin_types::operator::TopicRates;
 use mainstem_record::TopicId;
 use rustc_hash::FxBuildHasher;
-use serde::{Deserialize, Serialize};
-
-/// The traffic of a topic per second.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct TopicRates {
-    /// Appended records, including transaction markers.
-    pub records_in: f64,
-    /// Bytes of the batches appended.
-    pub bytes_in: f64,
-    /// Records fetched by Kafka consumers, and messages delivered to MQTT subscribers.
-    pub records_out: f64,
-    /// Bytes of the batches fetched, and of the payloads delivered.
-    pub bytes_out: f64,
-}
 
 #[derive(Debug, Default)]
 struct TopicCounters {

@@ -15,14 +15,13 @@ use std::sync::Arc;
 pub use mainstem_broker_core::gateway::tunnel::Tunnels;
 pub use mainstem_broker_core::{
     Acceptor, Acks, AlterOp, BrokerDeps, BrokerEndpoint, BrokerError, Caller, Channel, ClusterInfo,
-    ConfigEntry, ConfigResource, ConfigSource, Core, CreatedTopic, DrainState, DrainStatus,
-    Election, ErrorCode, FetchError, FetchPartition, FetchSubscription, FoundOffset, GatewayFence,
-    GatewayView, Isolation, KAFKA_LISTENER, LeaderHint, LogDir, LoginRights, LoginRule,
-    MutationQuota, NewPartitionsRequest, NewTopicRequest, OffsetQuery, Origin, Placement,
-    Principal, ProduceError, ProduceTicket, Produced, Producer, Protocol, Quorum, QuorumReplica,
-    RECORD_ERRORS_MAX, Reassignment, RestoreStatus, TierDown, TierStatus, TopicError, TopicOutcome,
-    TopicRef, Traffic, TransactionRef, Verified, internal_topics, leader_of, open_store,
-    replicas_of, replication_factor_of, restore_status,
+    ConfigEntry, ConfigResource, ConfigSource, Core, CreatedTopic, Election, ErrorCode, FetchError,
+    FetchPartition, FetchSubscription, FoundOffset, GatewayFence, GatewayView, Isolation,
+    KAFKA_LISTENER, LeaderHint, LogDir, LoginRights, LoginRule, MutationQuota,
+    NewPartitionsRequest, NewTopicRequest, OffsetQuery, Origin, Placement, Principal, ProduceError,
+    ProduceTicket, Produced, Producer, Protocol, Quorum, QuorumReplica, RECORD_ERRORS_MAX,
+    Reassignment, TierDown, TopicError, TopicRef, Traffic, TransactionRef, Verified,
+    internal_topics, leader_of, open_store, replicas_of, replication_factor_of, restore_status,
     rights::{Checked, NamesTopic, Permit, Rights, op},
     tier_status,
 };

@@ -40,7 +40,6 @@ mod limits;
 mod links;
 mod metrics;
 mod mount;
-pub mod mqtt_api;
 mod operator;
 mod presence;
 mod publish;

@@ -50,7 +50,7 @@ pub use mainstem_metadata::security::{
 use self::super_users::check_may_change;
 pub use self::{
     admission::{Admission, Admitted, Revocation},
-    audit::{AUDIT_TARGET, Audit, Denial, rfc3339},
+    audit::{AUDIT_TARGET, Audit, rfc3339},
     authenticate::{
         ANSWER_BYTES_MAX, Authenticator, CertificateNames, HttpsGet, HttpsPost, Login, LoginError,
         LoginSecrets, LoginTest, SaslExchange, SaslStep, comparison_tag, fuzz,

@@ -7,14 +7,13 @@ use std::{
 };
 
 use clap::{ArgGroup, Args, Subcommand};
-use mainstem_admin_api::{
-    api::{
-        self, CheckQuery, Checked, MQTT_RESOURCE, Rule, Rules, RulesAdded, RulesQuery, RulesRemoved,
+use mainstem_admin_api::warnings::acls::{closed_topics, withheld_metrics};
+use mainstem_admin_types::{
+    security::{
+        self as api, CheckQuery, Checked, MQTT_RESOURCE, Rule, Rules, RulesAdded, RulesQuery,
+        RulesRemoved,
     },
-    warnings::{
-        PlannedChange,
-        acls::{closed_topics, withheld_metrics},
-    },
+    warnings::PlannedChange,
 };
 use mainstem_broker::security::{
     Acl, CLUSTER_NAME, FILTER_PREFIX, METRICS_NAME, Operation, PatternType, Permission,

@@ -11,11 +11,12 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use mainstem_admin_api::backup::{ReadRecords, StartBackup, WriteRecords};
-use mainstem_broker::backup::{
-    Begin, Catalog, LINE_BYTES_MAX, Line, Lines, Newest, Page, PresenceEntries, RestoreFrom,
-    Restored, Store, UserIds,
+use mainstem_admin_api::backup::{ReadRecords, WriteRecords};
+use mainstem_admin_backup::{
+    Begin, Catalog, LINE_BYTES_MAX, Line, Lines, Newest, Page, PresenceEntries, Restored, Store,
+    UserIds,
 };
+use mainstem_admin_types::backup::{RestoreFrom, StartBackup};
 use mainstem_config::edit_distance;
 use mainstem_process::escape;
 use serde::Serialize;

@@ -4,7 +4,8 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::{Args, Subcommand};
-use mainstem_broker::backup::{Archive, ArchiveError, BackupInfo, BackupState, Backups, JobStatus};
+use mainstem_admin_backup::{Archive, ArchiveError};
+use mainstem_admin_types::backup::{BackupInfo, BackupState, Backups, JobStatus};
 use mainstem_config::{Sources, process_env};
 use mainstem_env::Env;
 use mainstem_process::{escape, settings};

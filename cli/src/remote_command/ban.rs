@@ -2,9 +2,9 @@
 
 use std::{num::NonZeroU32, process::ExitCode};
 
-use clap::{Args, Subcommand};
-use mainstem_admin_api::{
-    api::{AddBan, Ban, BanKind, RemoveBan},
+use clap::{Args, Subcommand, ValueEnum};
+use mainstem_admin_types::{
+    security::{AddBan, Ban, BanKind, RemoveBan},
     warnings::PlannedChange,
 };
 use mainstem_process::escape;
@@ -36,9 +36,20 @@ pub(crate) enum BanAction {
 #[derive(Debug, Args)]
 pub(crate) struct TargetArguments {
     /// What the value is.
-    kind: BanKind,
+    kind: TargetKind,
     /// The name (without `User:`), client id or address.
     value: String,
+}
+
+/// The command line's form of [`BanKind`], which keeps clap out of the API's types.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum TargetKind {
+    /// A user name.
+    User,
+    /// A Kafka client id or an MQTT client identifier.
+    Client,
+    /// An IP address.
+    Ip,
 }
 
 fn line(ban: &Ban) -> String {
@@ -55,11 +66,11 @@ impl Action for BanAction {
     fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         match self {
             Self::Add { target, seconds } => {
-                if matches!(target.kind, BanKind::User) {
+                if matches!(target.ban_kind(), BanKind::User) {
                     spelling::check_user(&target.value)?;
                 }
                 let body = AddBan {
-                    kind: target.kind,
+                    kind: target.ban_kind(),
                     value: target.checked_value()?,
                     seconds: *seconds,
                 };
@@ -74,7 +85,7 @@ impl Action for BanAction {
                 output::show(options, &ban, |ban| vec![format!("banned {}", line(ban))])
             }
             Self::Remove(target) => {
-                let kind = target.kind;
+                let kind = target.ban_kind();
                 let value = target.checked_value()?;
                 let body = RemoveBan { kind, value };
                 let removed: RemoveBan = Client::new(options)?.post("/bans/remove", &body)?;
@@ -95,8 +106,18 @@ impl Action for BanAction {
 // === impl TargetArguments ===
 
 impl TargetArguments {
+    fn ban_kind(&self) -> BanKind {
+        match self.kind {
+            TargetKind::User => BanKind::User,
+            TargetKind::Client => BanKind::Client,
+            TargetKind::Ip => BanKind::Ip,
+        }
+    }
+
     fn checked_value(&self) -> Result<String, CommandError> {
-        self.kind.target(&self.value).map_err(CommandError::Usage)?;
+        self.ban_kind()
+            .target(&self.value)
+            .map_err(CommandError::Usage)?;
         Ok(self.value.clone())
     }
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, process::ExitCode};
 
 use clap::Args;
 use hyper::StatusCode;
-use mainstem_broker::operator_api::{AlterBrokers, AlterTopic, Config, ConfigsAltered, Group};
+use mainstem_admin_types::operator::{AlterBrokers, AlterTopic, Config, ConfigsAltered, Group};
 use mainstem_config::{broker_key, broker_keys, readable_value};
 use mainstem_process::escape;
 use serde::Serialize;

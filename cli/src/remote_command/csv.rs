@@ -6,7 +6,7 @@
 use std::{borrow::Cow, fs::File, io, os::fd::AsFd as _};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use mainstem_broker::mqtt_api::Binary;
+use mainstem_admin_types::common::Binary;
 
 /// Without this mark at its start, Excel reads a UTF-8 file in a local code page.
 pub(super) const BYTE_ORDER_MARK: &str = "\u{feff}";

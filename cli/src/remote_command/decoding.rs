@@ -2,7 +2,7 @@
 //! guess from passing for a payload.
 
 use hyper::StatusCode;
-use mainstem_broker::{mqtt_api::Binary, operator_api::Decoded};
+use mainstem_admin_types::{common::Binary, operator::Decoded};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 

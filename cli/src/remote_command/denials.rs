@@ -3,8 +3,8 @@
 
 use std::process::ExitCode;
 
-use mainstem_admin_api::api::Denials;
-use mainstem_broker::security::Denial;
+use mainstem_admin_api::denials::Denials;
+use mainstem_admin_types::security::Denial;
 use mainstem_process::escape;
 
 use super::{

@@ -5,9 +5,9 @@ use std::{cmp::Ordering, process::ExitCode};
 
 use clap::{Args, Subcommand};
 use hyper::StatusCode;
-use mainstem_broker::{
-    mqtt_api::Unreachable,
-    operator_api::{Group, GroupOffset, GroupReset, Member, Origin, ResetGroup},
+use mainstem_admin_types::{
+    common::Unreachable,
+    operator::{Group, GroupOffset, GroupReset, Member, Origin, ResetGroup},
 };
 use mainstem_process::escape;
 use serde::Serialize;

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use mainstem_broker::operator_api::{DeleteGroup, DeleteOffsets, OffsetsDeleted};
+use mainstem_admin_types::operator::{DeleteGroup, DeleteOffsets, OffsetsDeleted};
 use mainstem_process::escape;
 
 use super::{

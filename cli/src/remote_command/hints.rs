@@ -6,8 +6,8 @@ use mainstem_admin_api::warnings::{
     acls::{unknown_user, user_of},
     similar::{did_you_mean, nearest},
 };
+use mainstem_admin_types::links::LinkInfo;
 use mainstem_config::topic_keys;
-use mainstem_links::api::LinkInfo;
 use serde_json::{Value, json};
 
 use super::{CommandError, client::Client, output};

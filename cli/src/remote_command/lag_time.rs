@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstem_broker::mqtt_api::{LagTime, LagTrend};
+use mainstem_admin_types::lag_time::{LagTime, LagTrend};
 
 use crate::units::readable_duration;
 

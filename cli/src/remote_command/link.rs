@@ -3,12 +3,12 @@
 use std::{ffi::OsString, process::ExitCode, time::Duration};
 
 use clap::{Args, Subcommand};
-use mainstem_admin_api::{
-    links::{AddLink, AlterLink, LinkName, RetryLink, SkipLink},
+use mainstem_admin_types::{
+    links::{AddLink, AlterLink, LinkInfo, LinkName, RetryLink, SkipLink},
+    operator::Origin,
     warnings::PlannedChange,
 };
-use mainstem_broker::operator_api::Origin;
-use mainstem_links::{LinkSpec, api::LinkInfo};
+use mainstem_links::LinkSpec;
 use mainstem_process::escape;
 use serde::Serialize;
 use serde_json::{Map, Value};

@@ -3,9 +3,10 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use mainstem_admin_api::links::RewindLink;
-use mainstem_broker::operator_api::Origin;
-use mainstem_links::api::Rewound;
+use mainstem_admin_types::{
+    links::{RewindLink, Rewound},
+    operator::Origin,
+};
 use mainstem_process::escape;
 
 use super::{

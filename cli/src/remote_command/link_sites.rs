@@ -3,7 +3,7 @@
 
 use std::process::ExitCode;
 
-use mainstem_broker::mqtt_api::{Site, SiteList, SiteState};
+use mainstem_admin_types::mqtt::{Site, SiteList, SiteState};
 use mainstem_process::escape;
 
 use super::{

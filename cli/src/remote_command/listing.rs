@@ -7,10 +7,8 @@ use std::{
 };
 
 use clap::Args;
-use mainstem_broker::{
-    mqtt_api::{Binary, PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX, Page, Unreachable},
-    security::rfc3339,
-};
+use mainstem_admin_types::common::{Binary, PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX, Page, Unreachable};
+use mainstem_broker::security::rfc3339;
 use mainstem_process::escape;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;

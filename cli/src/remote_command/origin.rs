@@ -1,7 +1,7 @@
 //! Parses a position in a partition, as given to `--from` and `--to`.
 
 use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime};
-use mainstem_broker::operator_api::Origin;
+use mainstem_admin_types::operator::Origin;
 use mainstem_env::Env;
 use serde_json::{Value, json};
 

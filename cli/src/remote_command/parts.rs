@@ -4,7 +4,7 @@
 use std::cell::Cell;
 
 use hyper::StatusCode;
-use mainstem_broker::operator_api::RECORDS_PAGE_MAX;
+use mainstem_admin_types::operator::RECORDS_PAGE_MAX;
 use serde_json::{Value, json};
 
 use super::CommandError;

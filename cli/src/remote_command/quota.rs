@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use mainstem_admin_api::{
-    api::{self, Entity, EntityQuotas, RemoveQuotas},
+use mainstem_admin_types::{
+    security::{self as api, Entity, EntityQuotas, RemoveQuotas},
     warnings::PlannedChange,
 };
 use mainstem_broker::security::{EntityName, QuotaEntity, QuotaKey};

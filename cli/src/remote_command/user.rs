@@ -9,14 +9,14 @@ use std::{
 
 use clap::{Args, Subcommand};
 use hyper::StatusCode;
-use mainstem_admin_api::{
-    api::{
+use mainstem_admin_types::{
+    mqtt::UserRemoved,
+    security::{
         HashedUser, ImportUsers, RemoveUser, SetUser, USERS_PAGE_MAX, User, UserSet, UsersImported,
         UsersPage, UsersQuery,
     },
     warnings::PlannedChange,
 };
-use mainstem_broker::mqtt_api::UserRemoved;
 use mainstem_mosquitto::{BadLines, LineNote, PasswordLine};
 use mainstem_process::{escape, settings::path};
 

@@ -3,8 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use mainstem_admin_api::api::RetireUser;
-use mainstem_broker::mqtt_api::UserRetired;
+use mainstem_admin_types::{mqtt::UserRetired, security::RetireUser};
 use mainstem_process::escape;
 
 use super::{

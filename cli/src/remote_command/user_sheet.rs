@@ -12,10 +12,8 @@ use hyper::StatusCode;
 use mainstem_admin_api::user_import::{
     ApplyImport, BATCH_USERS_MAX, FILE_BYTES_MAX, ImportPlan, PlanImport,
 };
-use mainstem_broker::{
-    mqtt_api::Binary,
-    security::{PlannedUser, Provisioned},
-};
+use mainstem_admin_types::common::Binary;
+use mainstem_broker::security::{PlannedUser, Provisioned};
 use mainstem_mosquitto::{BadLines, LineNote};
 use mainstem_process::{escape, settings::path};
 use serde_json::json;

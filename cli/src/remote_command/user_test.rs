@@ -3,8 +3,11 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use mainstem_admin_api::user_test::{TestResult, TestUser, UserTested};
-use mainstem_broker::{mqtt_api::ShownRights, security::rfc3339};
+use mainstem_admin_types::{
+    mqtt::ShownRights,
+    user_test::{TestResult, TestUser, UserTested},
+};
+use mainstem_broker::security::rfc3339;
 use mainstem_process::escape;
 
 use super::{CommandError, acl::DENIED, client::Client, input, options::ConnectionOptions, output};

@@ -1,7 +1,7 @@
 //! Asks the node for its warnings about a change, before the command makes the change.
 
 use hyper::StatusCode;
-use mainstem_admin_api::warnings::{ChangeWarnings, PlannedChange};
+use mainstem_admin_types::warnings::{ChangeWarnings, PlannedChange};
 
 use super::{CommandError, client::Client, output};
 

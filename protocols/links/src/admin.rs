@@ -4,8 +4,11 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use mainstem_admin_types::{
+    common::Error,
+    links::{LinkInfo, ResendCounts, State, Status},
+};
 use mainstem_broker::{Broker, Caller, FeatureLevel, Image, LinkResponder, leader_of, op};
-use mainstem_broker_core::query::common::Error;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
     TopicOrigin,
@@ -16,9 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::{
-    LinkSpec,
-    api::{LinkInfo, ResendCounts, State, Status},
-    kafka, loops, mqtt,
+    BackupFault, LinkSpec, kafka, loops, mqtt,
     remote::Remote,
     selection::{NEEDS_USER, Selection},
     spec::{self, Kind, Start, merged},
@@ -151,8 +152,8 @@ impl Links {
     ///
     /// # Errors
     /// The metrics cannot be registered.
-    pub fn start(broker: Broker) -> prometheus::Result<Self> {
-        let supervisor = Supervisor::start(broker)?;
+    pub fn start(broker: Broker, backup_fault: BackupFault) -> prometheus::Result<Self> {
+        let supervisor = Supervisor::start(broker, backup_fault)?;
         supervisor.calls.serve();
         Ok(Self(supervisor))
     }

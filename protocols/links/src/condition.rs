@@ -10,7 +10,9 @@
 
 use std::time::Duration;
 
-use crate::{api::State, failure::Failure};
+use mainstem_admin_types::links::State;
+
+use crate::failure::Failure;
 
 /// A connection that lasts this long counts as working, even with nothing to copy.
 const PROVEN_AFTER: Duration = Duration::from_secs(10);

@@ -34,7 +34,6 @@
 //!   (`rewind.rs`, `decode.rs`).
 
 mod admin;
-pub mod api;
 mod checkpoint;
 pub mod client;
 mod condition;
@@ -62,6 +61,8 @@ mod supervisor;
 mod times;
 mod violation;
 
+use std::sync::Arc;
+
 pub use mainstem_metadata::links::LinkSpec;
 
 pub use crate::{
@@ -71,3 +72,7 @@ pub use crate::{
     mqtt::fuzz as fuzz_mqtt,
     spec::validate,
 };
+
+/// Describes the fault of this node's scheduled backups, if there is one. An MQTT link reports it to
+/// the remote.
+pub type BackupFault = Arc<dyn Fn() -> Option<String> + Send + Sync>;

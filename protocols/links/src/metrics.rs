@@ -9,13 +9,12 @@ use std::{
     },
 };
 
+use mainstem_admin_types::links::{State, Status};
 use mainstem_broker_core::gauges::count;
 use mainstem_env::metric;
 use mainstem_mqtt::link::UNCERTAINTY_PROPERTY;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Registry};
-
-use crate::api::{State, Status};
 
 /// The reason for which a record is not copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

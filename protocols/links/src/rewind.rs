@@ -10,11 +10,11 @@
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
+use mainstem_admin_types::links::ResendCounts;
 use mainstem_broker::{Image, LinkView};
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 
 use crate::{
-    api::ResendCounts,
     failure::Failure,
     metrics::Skip,
     outbox::{Body, Item, Source},

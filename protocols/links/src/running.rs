@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, fmt::Display, ops::Range, sync::Arc, time::Duration};
 
+use mainstem_admin_types::links::{State, Status};
 use mainstem_broker::{Broker, Caller, FeatureLevel};
 use mainstem_broker_core::routing::wire::Guard;
 use mainstem_env::Timeline;
@@ -13,7 +14,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    api::{State, Status},
+    BackupFault,
     checkpoint::{Checkpoint, Received, SharedProducer},
     condition::{Condition, Moment, Transit},
     failure::Failure,
@@ -45,6 +46,7 @@ pub(crate) struct Running {
     pub(crate) name: String,
     pub(crate) remote: Remote,
     pub(crate) broker: Broker,
+    pub(crate) backup_fault: BackupFault,
     /// The link's local user.
     pub(crate) caller: Caller,
     pub(crate) ownership: Arc<Ownership>,
@@ -79,6 +81,7 @@ pub(crate) struct Running {
 impl Running {
     pub(crate) fn new(
         broker: &Broker,
+        backup_fault: BackupFault,
         name: &str,
         link: Arc<Link>,
         ownership: Arc<Ownership>,
@@ -123,6 +126,7 @@ impl Running {
             remote,
             pace: Pace::new(node.env(), &link.spec),
             broker: broker.clone(),
+            backup_fault,
             caller: selection.caller.clone(),
             marker: selection.marker.clone(),
             times: Times::new(&selection, &feeds, &checkpoint),

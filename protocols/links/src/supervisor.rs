@@ -10,7 +10,7 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    checkpoint::Checkpoint, metrics::Metrics, ownership::Ownership, running::Running,
+    BackupFault, checkpoint::Checkpoint, metrics::Metrics, ownership::Ownership, running::Running,
     selection::Selection, set_aside,
 };
 
@@ -35,6 +35,7 @@ pub(crate) struct Supervisor {
     pub(crate) node: LinkNode,
     pub(crate) calls: LinkCalls<Self>,
     pub(crate) store: LinkStore,
+    backup_fault: BackupFault,
     metrics: Metrics,
     /// The links whose checkpoint is loaded.
     running: watch::Sender<BTreeMap<String, Arc<Running>>>,
@@ -44,13 +45,17 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    pub(crate) fn start(broker: Broker) -> prometheus::Result<Arc<Self>> {
+    pub(crate) fn start(
+        broker: Broker,
+        backup_fault: BackupFault,
+    ) -> prometheus::Result<Arc<Self>> {
         let node = broker.link_node();
         let metrics = Metrics::new(node.registry())?;
         let supervisor = Arc::new_cyclic(|supervisor| Self {
             node: node.clone(),
             calls: LinkCalls::new(&node, supervisor.clone()),
             store: broker.mqtt().link_store(),
+            backup_fault,
             metrics,
             running: watch::channel(BTreeMap::new()).0,
             stop: node.stop_token(),
@@ -248,7 +253,15 @@ impl Supervisor {
             return;
         };
         let counters = self.metrics.counters(&name);
-        let running = Running::new(&self.broker, &name, link, ownership, checkpoint, counters);
+        let running = Running::new(
+            &self.broker,
+            self.backup_fault.clone(),
+            &name,
+            link,
+            ownership,
+            checkpoint,
+            counters,
+        );
         let running = Arc::new(running);
         self.running
             .send_modify(|all| drop(all.insert(name, running.clone())));

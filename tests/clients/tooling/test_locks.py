@@ -22,7 +22,7 @@ BUDGETS = {
     "directory::space": 2.5,
     "Checkpoint|TopicTraffic|TopicConfigs|Round>::plan|last_answered|has_lost_controller|Pacer|log::shard": 1.5,
     # These are taken up to three times for each fetch, and the machine's load decides how many messages share a fetch.
-    "kafka_server::(connection|fetch::kept)": 1.5,
+    "mainstem_kafka::(connection|fetch::kept)": 1.5,
     "": 0.75,
 }
 

@@ -54,6 +54,16 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-metadata",
         ],
     ),
+    // The broker's layers fill in the API's types.
+    (
+        "mainstem-admin-types",
+        &[
+            "mainstem-env",
+            "mainstem-record",
+            "mainstem-config",
+            "mainstem-metadata",
+        ],
+    ),
     // The broker's layers, each of which may also use `BELOW_BROKER`.
     ("mainstem-broker-core", &[]),
     ("mainstem-broker-mapping", &["mainstem-broker-core"]),
@@ -119,7 +129,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "mainstem-broker",
         &[
-            "mainstem-http-client",
             "mainstem-broker-kafka",
             "mainstem-broker-core",
             "mainstem-broker-mapping",
@@ -134,23 +143,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     // Kafka and MQTT meet as records of a partition, never as code.
     (
-        "mainstem-kafka-server",
+        "mainstem-kafka",
         &[
             "mainstem-env",
             "mainstem-config",
             "mainstem-record",
             "mainstem-net",
             "mainstem-broker-kafka",
-        ],
-    ),
-    (
-        "mainstem-kafka",
-        &[
-            "mainstem-env",
-            "mainstem-config",
-            "mainstem-broker",
-            "mainstem-net",
-            "mainstem-kafka-server",
         ],
     ),
     (
@@ -161,6 +160,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-config",
             "mainstem-broker",
             "mainstem-net",
+            "mainstem-admin-types",
         ],
     ),
     // Links are clients of both protocols.
@@ -179,6 +179,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-broker",
             "mainstem-kafka",
             "mainstem-mqtt",
+            "mainstem-admin-types",
         ],
     ),
     (
@@ -188,6 +189,48 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-env",
             "mainstem-config",
             "mainstem-broker-security",
+        ],
+    ),
+    // The operator's side, on which neither the broker nor a protocol depends.
+    (
+        "mainstem-admin-backup",
+        &[
+            "mainstem-env",
+            "mainstem-config",
+            "mainstem-record",
+            "mainstem-log",
+            "mainstem-tier",
+            "mainstem-metadata",
+            "mainstem-replication",
+            "mainstem-broker-core",
+            "mainstem-broker-mapping",
+            "mainstem-broker-security",
+            "mainstem-broker-groups",
+            "mainstem-broker-mqtt",
+            "mainstem-broker",
+            "mainstem-admin-types",
+        ],
+    ),
+    (
+        "mainstem-admin-operator",
+        &[
+            "mainstem-env",
+            "mainstem-config",
+            "mainstem-record",
+            "mainstem-log",
+            "mainstem-peers",
+            "mainstem-metadata",
+            "mainstem-broker-core",
+            "mainstem-broker-mapping",
+            "mainstem-payload",
+            "mainstem-broker-security",
+            "mainstem-broker-groups",
+            "mainstem-broker-mqtt",
+            "mainstem-sparkplug",
+            "mainstem-broker",
+            "mainstem-admin-backup",
+            "mainstem-admin-types",
+            "mainstem-http-client",
         ],
     ),
     // The parts of the binary. None of them wires a node, which is left to `mainstem`.
@@ -216,6 +259,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-net",
             "mainstem-links",
             "mainstem-process",
+            "mainstem-admin-backup",
+            "mainstem-admin-operator",
+            "mainstem-admin-types",
+            "mainstem-broker-core",
         ],
     ),
     // The demo's clients reach a node only through its listeners.
@@ -262,6 +309,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-import",
             "mainstem-mosquitto",
             "mainstem-http-client",
+            "mainstem-admin-backup",
+            "mainstem-admin-operator",
+            "mainstem-admin-types",
         ],
     ),
     (
@@ -287,6 +337,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-links",
             "mainstem-kafka",
             "mainstem-mqtt",
+            "mainstem-admin-backup",
+            "mainstem-admin-operator",
+            "mainstem-admin-types",
         ],
     ),
     // A world for tests: nobody but tests depends on it.
@@ -350,6 +403,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 const BELOW_BROKER: &[&str] = &[
+    "mainstem-admin-types",
     "mainstem-sparkplug",
     "mainstem-payload",
     "mainstem-env",
@@ -369,7 +423,7 @@ const CONFINED: &[(&str, &[&str])] = &[
     (
         "kafka-protocol",
         &[
-            "mainstem-kafka-server",
+            "mainstem-kafka",
             "mainstem-links",
             "mainstem-demo",
             "mainstem-fuzz",
@@ -382,7 +436,6 @@ const CONFINED: &[(&str, &[&str])] = &[
     (
         "clap",
         &[
-            "mainstem-admin-api",
             "mainstem-cli",
             "mainstem-demo",
             "mainstem-import",
@@ -392,10 +445,11 @@ const CONFINED: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// The record model, the configuration and the mapping run without a runtime.
+/// The record model, the configuration, the API's types and the mapping run without a runtime.
 const WITHOUT_TOKIO: &[&str] = &[
     "mainstem-record",
     "mainstem-config",
+    "mainstem-admin-types",
     "mainstem-broker-mapping",
 ];
 
@@ -469,13 +523,15 @@ fn dependencies_point_one_way() {
     );
 }
 
-/// The top-level folders of the product, from the highest layer to the lowest.
+/// The folders of the product, from the highest layer to the lowest. A crate belongs to the last
+/// one that contains it.
 const LAYERS: &[&str] = &[
     "cli",
     "admin",
     "process",
     "protocols",
     "broker",
+    "admin/types",
     "cluster",
     "config",
     "storage",
@@ -492,7 +548,7 @@ fn no_folder_imports_from_a_higher_layer() {
         let package = packages.iter().find(|package| package["name"] == name)?;
         let manifest = Path::new(package["manifest_path"].as_str().expect("a path"));
         let manifest = manifest.strip_prefix(root).expect("in the workspace");
-        LAYERS.iter().position(|layer| manifest.starts_with(layer))
+        LAYERS.iter().rposition(|layer| manifest.starts_with(layer))
     };
     let layer = |name| layer_of(name).expect("a layer");
     assert!(layer("mainstem-net") < layer("mainstem-broker"));
@@ -570,7 +626,7 @@ fn tests_of_the_brokers_layers_compile_no_protocol() {
 
 #[test]
 fn the_kafka_server_compiles_without_the_mqtt_engine() {
-    let used = variants("-p mainstem-kafka-server");
+    let used = variants("-p mainstem-kafka --edges no-dev");
     let uses = |name: &str| used.iter().any(|package| package.starts_with(name));
     assert!(uses("mainstem-broker-groups "));
     assert!(!uses("mainstem-broker-mqtt "));
@@ -580,7 +636,6 @@ fn the_kafka_server_compiles_without_the_mqtt_engine() {
 fn protocols_do_not_reach_through_the_facade() {
     let mut paths = vec![
         workspace_root().join("protocols/kafka/src"),
-        workspace_root().join("protocols/kafka/server/src"),
         workspace_root().join("protocols/links/src"),
         workspace_root().join("protocols/mqtt/src"),
     ];

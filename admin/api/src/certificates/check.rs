@@ -5,20 +5,14 @@
 use std::collections::BTreeSet;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use mainstem_broker::{mqtt_api::Error, security::BanTarget};
-use serde::{Deserialize, Serialize};
+use mainstem_admin_types::{certificates::Checked, common::Error};
+use mainstem_broker::security::BanTarget;
+use serde::Deserialize;
 
 use crate::{
     call::Call,
     reply::{Rejection, Reply, as_json},
 };
-
-/// The body of `GET /certificates/check`.
-#[derive(Serialize, Deserialize)]
-pub struct Checked {
-    /// The obstacles to a login under the intended name that need no other certificate.
-    pub warnings: Vec<String>,
-}
 
 /// The parameters of `/certificates/check`.
 #[derive(Deserialize)]

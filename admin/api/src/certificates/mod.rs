@@ -8,11 +8,11 @@ mod revoked;
 use std::cmp::Reverse;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use mainstem_broker::mqtt_api::{PAGE_ITEMS_DEFAULT, Unreachable};
+use mainstem_admin_types::common::{PAGE_ITEMS_DEFAULT, Unreachable};
 use mainstem_net::{CertificateSummary, RejectedCertificate};
 use serde::{Deserialize, Serialize};
 
-pub use self::{check::Checked, nodes::serve, revoked::RevokedName};
+pub use self::nodes::serve;
 pub(crate) use self::{check::check, nodes::of_cluster, revoked::revoked};
 use crate::{
     Started,

@@ -9,7 +9,7 @@
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use mainstem_broker::mqtt_api::Unreachable;
+use mainstem_admin_types::common::Unreachable;
 use mainstem_env::BoxFuture;
 use mainstem_peers::{CallError, Handler, PeerIdentity, Peers, Rejection, Service};
 use mainstem_record::BrokerId;

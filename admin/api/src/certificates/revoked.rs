@@ -1,19 +1,11 @@
 //! The route that lists the names whose certificates are revoked.
 
-use serde::{Deserialize, Serialize};
+use mainstem_admin_types::certificates::RevokedName;
 
 use crate::{
     call::Call,
     reply::{Reply, as_json},
 };
-
-/// An item of the response of `GET /certificates/revoked`.
-#[derive(Serialize, Deserialize)]
-pub struct RevokedName {
-    pub name: String,
-    /// The number of certificates that were recorded since the revocation, and are accepted.
-    pub reissued: usize,
-}
 
 pub(crate) async fn revoked(call: Call) -> Reply {
     call.security()?;

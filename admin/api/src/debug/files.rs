@@ -3,12 +3,12 @@
 //! Users attach the bundle to public reports. So nothing here reads the log, which holds all records,
 //! users and sessions, and each part of the metadata is included by name.
 
+use mainstem_admin_types::debug::{Content, File};
 use mainstem_config::{BrokerKey, Config, ConfigKind, broker_keys};
 use mainstem_metadata::{FeatureLevel, Image, PartitionRecord};
 use mainstem_process::{escape, logging};
 use mainstem_record::BrokerId;
 use prometheus::TextEncoder;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{Admin, Started, cluster_status, reply::Rejection, status};
@@ -16,27 +16,6 @@ use crate::{Admin, Started, cluster_status, reply::Rejection, status};
 /// The maximum size of a file.
 const FILE_BYTES_MAX: usize = 15 << 20;
 const _: () = assert!(FILE_BYTES_MAX + 2 <= mainstem_peers::BODY_BYTES_MAX);
-
-/// One of the files that every node has.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum File {
-    Version,
-    Config,
-    Status,
-    Cluster,
-    Warnings,
-    Metrics,
-    Metadata,
-}
-
-/// The content of a file.
-#[derive(Default, Serialize, Deserialize)]
-pub struct Content {
-    pub text: String,
-    /// Whether the last lines are omitted.
-    pub truncated: bool,
-}
 
 fn version() -> Value {
     let system = rustix::system::uname();
@@ -151,69 +130,50 @@ fn partitions(image: &Image) -> impl Iterator<Item = (&str, usize, &PartitionRec
     })
 }
 
-// === impl File ===
-
-impl File {
-    /// All files, with their names in the archive. The small files come first.
-    pub const ALL: [(Self, &str); 7] = [
-        (Self::Version, "version.json"),
-        (Self::Config, "config.json"),
-        (Self::Status, "status.json"),
-        (Self::Cluster, "cluster.json"),
-        (Self::Warnings, "warnings.jsonl"),
-        (Self::Metrics, "metrics.txt"),
-        (Self::Metadata, "metadata.jsonl"),
-    ];
-
-    /// Renders the file. This is slow for a large cluster, so call it off the threads that serve
-    /// clients.
-    pub(super) fn render(self, admin: &Admin) -> Result<Content, Rejection> {
-        let node = admin.node()?;
-        let image = node.metadata.image();
-        Ok(match self {
-            Self::Version => Content::of_json(&version()),
-            Self::Config => Content::of_json(&config(&node.config, &image)),
-            Self::Status => Content::of_json(&status::status_of(node)),
-            Self::Cluster => Content::of_json(&cluster(node)),
-            Self::Warnings => Content::of_json_lines(logging::warnings().into_iter()),
-            Self::Metrics => {
-                node.process.refresh();
-                let text = TextEncoder::new()
-                    .encode_to_string(&admin.registry.gather())
-                    .map_err(super::unavailable)?;
-                Content::of_lines(text.lines(), FILE_BYTES_MAX)
-            }
-            Self::Metadata => Content::of_json_lines(metadata(&image)),
-        })
-    }
+/// Renders the file. This is slow for a large cluster, so call it off the threads that serve
+/// clients.
+pub(super) fn render(file: File, admin: &Admin) -> Result<Content, Rejection> {
+    let node = admin.node()?;
+    let image = node.metadata.image();
+    Ok(match file {
+        File::Version => content_of_json(&version()),
+        File::Config => content_of_json(&config(&node.config, &image)),
+        File::Status => content_of_json(&status::status_of(node)),
+        File::Cluster => content_of_json(&cluster(node)),
+        File::Warnings => content_of_json_lines(logging::warnings().into_iter()),
+        File::Metrics => {
+            node.process.refresh();
+            let text = TextEncoder::new()
+                .encode_to_string(&admin.registry.gather())
+                .map_err(super::unavailable)?;
+            content_of_lines(text.lines(), FILE_BYTES_MAX)
+        }
+        File::Metadata => content_of_json_lines(metadata(&image)),
+    })
 }
 
-// === impl Content ===
+fn content_of_json(value: &Value) -> Content {
+    content_of_lines(escape::json(&format!("{value:#}")).lines(), FILE_BYTES_MAX)
+}
 
-impl Content {
-    fn of_json(value: &Value) -> Self {
-        Self::of_lines(escape::json(&format!("{value:#}")).lines(), FILE_BYTES_MAX)
-    }
+fn content_of_json_lines(values: impl Iterator<Item = Value>) -> Content {
+    let lines = values.map(|value| escape::json(&value.to_string()));
+    content_of_lines(lines, FILE_BYTES_MAX)
+}
 
-    fn of_json_lines(values: impl Iterator<Item = Value>) -> Self {
-        let lines = values.map(|value| escape::json(&value.to_string()));
-        Self::of_lines(lines, FILE_BYTES_MAX)
-    }
-
-    /// Takes whole lines until one does not fit.
-    fn of_lines(lines: impl Iterator<Item: AsRef<str>>, bytes_max: usize) -> Self {
-        let mut content = Self::default();
-        for line in lines {
-            let line: &str = line.as_ref();
-            if content.text.len() + line.len() >= bytes_max {
-                content.truncated = true;
-                break;
-            }
-            content.text.push_str(line);
-            content.text.push('\n');
+/// Takes whole lines until one does not fit.
+fn content_of_lines(lines: impl Iterator<Item: AsRef<str>>, bytes_max: usize) -> Content {
+    let mut content = Content::default();
+    for line in lines {
+        let line: &str = line.as_ref();
+        if content.text.len() + line.len() >= bytes_max {
+            content.truncated = true;
+            break;
         }
-        content
+        content.text.push_str(line);
+        content.text.push('\n');
     }
+    content
 }
 
 #[cfg(test)]
@@ -223,7 +183,7 @@ mod tests {
     #[test]
     fn a_file_is_truncated_after_a_whole_line() {
         let within = |bytes_max| {
-            let content = Content::of_lines(["one", "two"].into_iter(), bytes_max);
+            let content = content_of_lines(["one", "two"].into_iter(), bytes_max);
             (content.text, content.truncated)
         };
         assert_eq!(within(8), ("one\ntwo\n".to_owned(), false));

@@ -16,13 +16,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use mainstem_broker::mqtt_api::Error;
+use mainstem_admin_types::{
+    common::Error,
+    debug::{Content, File, ReadFile},
+};
 use mainstem_env::{BoxFuture, Env};
 use mainstem_peers::{CallError, Handler, PeerIdentity, Peers, Service};
 use mainstem_record::BrokerId;
-use serde::{Deserialize, Serialize};
 
-pub use self::files::{Content, File};
 use super::{
     Admin, Started,
     call::{BODY_BYTES_MAX, Call},
@@ -35,14 +36,6 @@ const VERSION: u8 = 1;
 const FAILED: u16 = 1;
 /// The timeout for fetching one file from another node.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
-
-/// The body of `POST /debug/file`.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ReadFile {
-    pub node: i32,
-    pub file: File,
-}
 
 /// Answers other nodes, which have checked the operator's rights.
 struct Responder {
@@ -71,7 +64,7 @@ pub fn serve(env: &Env, peers: &Peers, admin: &Arc<Admin>) {
 }
 
 async fn own(env: &Env, admin: Arc<Admin>, file: File) -> Result<Content, Rejection> {
-    let rendered = env.blocking("debug-file", move || file.render(&admin));
+    let rendered = env.blocking("debug-file", move || files::render(file, &admin));
     rendered.await.ok_or(Rejection::Stopping)?
 }
 

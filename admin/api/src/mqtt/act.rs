@@ -1,17 +1,19 @@
 //! The routes that kick, rebalance, delete, publish, and start or stop a trace.
 
-use mainstem_broker::{
-    mqtt_api::{Error, Message, PublishReport, TRACE_SECONDS_DEFAULT},
-    security::Operation,
+use mainstem_admin_types::{
+    common::Error,
+    mqtt::{
+        Message, PublishReport, TRACE_SECONDS_DEFAULT,
+        payloads::NewMessage,
+        requests::{DeleteMatching, OfClient, OfTopic, OfTrace, StartTrace},
+    },
 };
+use mainstem_broker::security::Operation;
 use serde::Deserialize;
 
-use super::{
-    payloads::NewMessage,
-    requests::{DeleteMatching, OfClient, OfTopic, OfTrace, StartTrace},
-};
 use crate::{
     call::{BODY_BYTES_MAX, Call},
+    mqtt::payloads,
     query::parsed,
     reply::{Rejection, Reply, as_json},
 };
@@ -71,7 +73,7 @@ pub(crate) async fn delete_retained_matching(mut call: Call) -> Reply {
 pub(crate) async fn publish(mut call: Call) -> Reply {
     let mqtt = call.mqtt()?;
     let message: NewMessage = call.published(1).await?;
-    let message = message.encode(&call).await?;
+    let message = payloads::encode(message, &call).await?;
     check_response_topic(&call, &message)?;
 
     let query: PublishQuery = call.query()?;

@@ -1,24 +1,15 @@
 //! The routes that list and cancel delayed messages.
 
-use mainstem_broker::mqtt_api::Error;
-use serde::{Deserialize, Serialize};
+use mainstem_admin_types::{
+    common::Error,
+    mqtt::requests::{CancelDelayed, RetainedQuery},
+};
 
-use super::requests::RetainedQuery;
 use crate::{
     call::{BODY_BYTES_MAX, Call},
     query::paging,
     reply::{Reply, as_json},
 };
-
-/// The body of `/mqtt/delayed/cancel`.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct CancelDelayed {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub filter: Option<String>,
-}
 
 pub(crate) async fn list(mut call: Call) -> Reply {
     let query: RetainedQuery = call.parameters().await?;

@@ -1,15 +1,21 @@
 //! The routes that describe devices.
 
+use mainstem_admin_types::{
+    common::Error,
+    mqtt::{
+        Device, Selection,
+        device::{Described, Rights},
+        requests::{DevicesQuery, PresenceQuery},
+    },
+    security::Rule,
+};
 use mainstem_broker::{
     Principal,
-    mqtt_api::{Device, Diagnosis, Error, Selection},
     security::{AclFilter, Permission, Security},
 };
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
-use super::requests::{DevicesQuery, PresenceQuery};
 use crate::{
-    api::Rule,
     call::Call,
     query::{paging, parsed},
     reply::{Reply, add_unreachable, as_json},
@@ -17,38 +23,6 @@ use crate::{
 
 /// The maximum number of ACLs that are listed.
 const ACLS_LISTED_MAX: usize = 200;
-
-/// The body of `GET /mqtt/device`.
-#[derive(Serialize, Deserialize)]
-pub struct Described {
-    pub client_id: String,
-    #[serde(flatten)]
-    pub diagnosis: Diagnosis,
-    #[serde(flatten)]
-    pub device: Device,
-    /// The rights of the device's user. `None` without security, without an MQTT session, or while
-    /// the node has not loaded the users.
-    pub rights: Option<Rights>,
-    /// Whether the cluster has `mqtt.presence`, so that `/mqtt/presence` may have a record.
-    #[serde(default)]
-    pub has_presence: bool,
-}
-
-/// The roles and ACLs that apply to the user of a session.
-#[derive(Serialize, Deserialize)]
-pub struct Rights {
-    pub principal: String,
-    /// Whether the user is a super user, to whom no ACL applies.
-    pub super_user: bool,
-    /// Whether `mqtt.allow.without.acl` allows everything that no ACL denies.
-    pub allow_without_acl: bool,
-    pub roles: Vec<String>,
-    /// The number of the ACLs of the user, its roles and `User:*`, and of the Denies that a removed
-    /// user's roles have left with the name.
-    pub acl_count: usize,
-    /// The first of those ACLs, in the same order.
-    pub acls: Vec<Rule>,
-}
 
 fn rights(security: &Security, device: &Device, allow_without_acl: bool) -> Option<Rights> {
     let named = |name: &str| Principal(format!("User:{name}").into());

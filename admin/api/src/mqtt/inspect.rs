@@ -1,14 +1,19 @@
 //! The routes that read clients, sessions, subscriptions, retained messages and traces.
 
-use mainstem_broker::mqtt_api::{NameSearch, Paging, Selection};
+use mainstem_admin_types::{
+    mqtt::{
+        Selection,
+        payloads::WithDecoded,
+        requests::{
+            EventsQuery, OfClient, RetainedQuery, SessionsQuery, SubscriptionsQuery, TreeQuery,
+        },
+    },
+    name_search::NameSearch,
+};
+use mainstem_broker_core::query::page::Paging;
 use serde::Deserialize;
 
-use super::{
-    payloads::{WithDecoded, decode_page},
-    requests::{
-        EventsQuery, OfClient, RetainedQuery, SessionsQuery, SubscriptionsQuery, TreeQuery,
-    },
-};
+use super::payloads::decode_page;
 use crate::{
     call::Call,
     query::{paging, parsed},

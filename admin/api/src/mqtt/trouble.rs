@@ -1,6 +1,10 @@
 //! The routes that list and count troubled devices.
 
-use mainstem_broker::mqtt_api::{DeviceState, Error, NameSearch, TroubleSelection};
+use mainstem_admin_types::{
+    common::Error,
+    mqtt::{DeviceState, TroubleSelection},
+    name_search::NameSearch,
+};
 use serde::Deserialize;
 
 use crate::{

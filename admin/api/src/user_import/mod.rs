@@ -11,10 +11,8 @@ pub(super) mod warnings;
 
 use std::collections::HashMap;
 
-use mainstem_broker::{
-    mqtt_api::Binary,
-    security::{PlannedUser, Security, generate_password},
-};
+use mainstem_admin_types::common::Binary;
+use mainstem_broker::security::{PlannedUser, Security, generate_password};
 use mainstem_config::SecurityConfig;
 use mainstem_env::Random;
 use serde::{Deserialize, Serialize};

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mainstem_admin_types::security::Rules;
 use mainstem_broker::security::{
     Acl, FILTER_PREFIX, PatternType, Permission, ResourceType, Security,
 };
@@ -10,7 +11,6 @@ use mainstem_process::escape;
 use super::{filters::has_stray_blank, similar::did_you_mean};
 use crate::{
     acls::{by_principal, parse},
-    api::Rules,
     call::Call,
     reply::Rejection,
 };

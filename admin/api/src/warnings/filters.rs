@@ -1,10 +1,11 @@
 //! Warnings about the MQTT filters of routes and links.
 
+use mainstem_admin_types::mqtt::routes::AddRoute;
 use mainstem_broker::sparkplug_route_may_split;
 use mainstem_links::LinkSpec;
 use mainstem_process::escape;
 
-use crate::{call::Call, mqtt::routes::AddRoute, reply::Rejection};
+use crate::{call::Call, reply::Rejection};
 
 pub(super) fn has_stray_blank(filter: &str) -> bool {
     filter.split('/').any(|level| level.trim() != level)

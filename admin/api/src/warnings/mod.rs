@@ -9,41 +9,20 @@ pub mod filters;
 pub mod similar;
 pub(super) mod users;
 
+use mainstem_admin_types::{
+    cluster::Drain,
+    security::{BanKind, Entity},
+    warnings::{ChangeWarnings, PlannedChange},
+};
 use mainstem_broker::security::BanTarget;
-use mainstem_links::LinkSpec;
 use mainstem_process::escape;
 use mainstem_record::BrokerId;
-use serde::{Deserialize, Serialize};
 
 use super::{
-    api::{BanKind, Entity, RemoveUser, Rules},
     call::{BODY_BYTES_MAX, Call},
-    cluster::Drain,
-    mqtt::routes::AddRoute,
     reply::{Rejection, Reply, as_json},
     slips,
 };
-
-/// The body of `POST /warnings`.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum PlannedChange {
-    AddAcls(Rules),
-    AddUser { name: String, roles: Vec<String> },
-    SetRoles { name: String, roles: Vec<String> },
-    RemoveUser(RemoveUser),
-    AddBan { kind: BanKind, value: String },
-    SetQuota(Entity),
-    Drain(Drain),
-    AddRoute(AddRoute),
-    SetLink(Box<LinkSpec>),
-    DeleteTopic { name: String },
-}
-
-#[derive(Serialize, Deserialize)]
-pub struct ChangeWarnings {
-    pub warnings: Vec<String>,
-}
 
 pub(super) async fn list(mut call: Call) -> Reply {
     let warnings = match call.json(BODY_BYTES_MAX).await? {

@@ -2,15 +2,12 @@
 
 use std::time::Duration;
 
-use mainstem_broker::{
-    mqtt_api::Removal,
-    security::{AclFilter, Security},
-};
+use mainstem_admin_types::{mqtt::Removal, security::RemoveUser};
+use mainstem_broker::security::{AclFilter, Security};
 use mainstem_process::escape;
 
 use super::counted;
 use crate::{
-    api::RemoveUser,
     call::Call,
     reply::Rejection,
     user_import::{naming, warnings::of_names},

@@ -3,10 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_admin_types::{
+    common::Error,
+    operator::{AlterBrokers, AlterTopic, Config, ConfigOverride, ConfigsAltered},
+};
 use mainstem_broker_core::{
     AlterOp, Caller, ConfigEntry, ConfigResource, ConfigSource, TopicError,
     partition::maintenance::disk_share::SHARED_RETENTION_BYTES,
-    query::common::Error,
     rights::{UNCHECKED, op},
     topics::configs::choices::keeps_more,
 };
@@ -16,13 +19,9 @@ use mainstem_metadata::ConfigLayers;
 use mainstem_record::BrokerId;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Task,
-    api::{AlterBrokers, AlterTopic, ConfigsAltered},
-};
-use crate::operator::{
+use super::Task;
+use crate::{
     Operator,
-    api::{Config, ConfigOverride},
     rpc::{Answer, unexpected},
     topics::{config, count_choices_as_own},
 };
@@ -165,7 +164,7 @@ pub fn loss(name: &str, old: &str, new: &str) -> Option<String> {
 
 impl Operator {
     /// Converts sizes and durations with units to the plain numbers that are stored.
-    pub(in crate::operator) fn plain_configs(
+    pub(crate) fn plain_configs(
         configs: BTreeMap<String, String>,
     ) -> Result<Vec<(String, Option<String>)>, Error> {
         let plain = |(name, text): (String, String)| match plain_value(&name, &text) {

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use mainstem_broker_core::{Caller, Election, ErrorCode, query::common::Error};
+use mainstem_admin_types::{
+    common::Error,
+    operator::{Elect, Elected},
+};
+use mainstem_broker_core::{Caller, Election, ErrorCode};
 use mainstem_broker_security::{Operation, Resource};
 
-use super::api::{Elect, Elected};
-use crate::operator::{Operator, partitions_of};
+use crate::{Operator, partitions_of};
 
 /// The timeout of an election. An election that times out may still take effect.
 const ELECTION_WAIT: Duration = Duration::from_secs(60);

@@ -1,15 +1,16 @@
 //! Deletes a group, or some of a group's offsets.
 
-use mainstem_broker_core::{Caller, ErrorCode, query::common::Error};
+use mainstem_admin_types::{
+    common::Error,
+    operator::{DeleteGroup, DeleteOffsets, DeletedOffset, OffsetsDeleted},
+};
+use mainstem_broker_core::{Caller, ErrorCode};
 use mainstem_broker_groups::{DeleteOffsetsTopic, unchecked};
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_record::PartitionIndex;
 
-use super::{
-    Task,
-    api::{DeleteGroup, DeleteOffsets, DeletedOffset, OffsetsDeleted},
-};
-use crate::operator::{
+use super::Task;
+use crate::{
     Operator,
     groups::{Commit, SHARE, error_of},
 };

@@ -3,17 +3,14 @@
 //! The node that receives a request checks the caller's rights. Work that only a leader, a
 //! coordinator or a specific broker can do is sent to that node as a [`Task`].
 
-pub(super) mod api;
 mod configs;
 mod elect;
 mod groups;
 mod reassign;
 mod topics;
 
-use mainstem_broker_core::{
-    Caller,
-    query::{common::Error, fanout},
-};
+use mainstem_admin_types::common::Error;
+use mainstem_broker_core::{Caller, query::fanout};
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{BrokerId, Offset, PartitionId};
 use serde::{Deserialize, Serialize};

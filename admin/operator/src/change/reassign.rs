@@ -2,17 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use mainstem_broker_core::{
-    Caller,
-    query::common::{Error, Page, Paging},
-    replicas_of,
+use mainstem_admin_types::{
+    common::{Error, Page},
+    operator::{Destination, Move, Reassign, Reassigned},
 };
+use mainstem_broker_core::{Caller, query::page::Paging, replicas_of};
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex};
 
-use super::api::{Destination, Move, Reassign, Reassigned};
-use crate::operator::{Operator, partitions_of};
+use crate::{Operator, partitions_of};
 
 /// A broker that may be assigned replicas.
 struct Candidate<'a> {

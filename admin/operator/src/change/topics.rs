@@ -1,19 +1,19 @@
 //! Adds partitions to a topic, and deletes a topic's oldest records.
 
+use mainstem_admin_types::{
+    common::Error,
+    operator::{DeleteRecords, GrowTopic, Origin, RecordsDeleted, TrimmedPartition},
+};
 use mainstem_broker_core::{
     Caller, NewPartitionsRequest, TopicError, TopicRef, leader_of,
-    query::common::Error,
     rights::{UNCHECKED, op},
 };
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::Topic;
 use mainstem_record::{BrokerId, Offset, PartitionId};
 
-use super::{
-    Task,
-    api::{DeleteRecords, GrowTopic, RecordsDeleted, TrimmedPartition},
-};
-use crate::operator::{Operator, api::Origin, partitions_of, rpc::unexpected};
+use super::Task;
+use crate::{Operator, partitions_of, rpc::unexpected};
 
 /// The planned deletion of one partition's oldest records, and the leader that executes the
 /// deletion.

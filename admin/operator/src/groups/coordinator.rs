@@ -3,13 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mainstem_admin_types::{
+    common::Error,
+    name_search::NameSearch,
+    operator::{Group, Member},
+};
 use mainstem_broker_core::{
     Caller, ErrorCode,
-    query::{
-        common::Error,
-        name_search::NameSearch,
-        page::{Collector, Item, Range, Scan},
-    },
+    query::page::{Collector, Item, Range, Scan},
 };
 use mainstem_broker_groups::{CommitPartition, CommitRequest, CommitTopic, unchecked};
 use mainstem_metadata::Image;
@@ -17,23 +18,20 @@ use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
 use serde::{Deserialize, Serialize};
 
 use super::sampler::TopicLagTimes;
-use crate::operator::{
-    Operator,
-    api::{Group, Member},
-};
+use crate::Operator;
 
 /// A group's state at the coordinator. The lag is missing, because the lag needs the partition
 /// leaders.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Snapshot {
-    pub(in crate::operator) group: Group,
+    pub(crate) group: Group,
     /// The group's members. Empty when the snapshot is made for a listing of groups.
-    pub(in crate::operator) members: Vec<Member>,
-    pub(in crate::operator) commits: Vec<Commit>,
+    pub(crate) members: Vec<Member>,
+    pub(crate) commits: Vec<Commit>,
     /// The number of the group's partitions that have no committed offset and so are missing from
     /// the lag, by topic.
     #[serde(default)]
-    pub(in crate::operator) uncommitted: BTreeMap<String, usize>,
+    pub(crate) uncommitted: BTreeMap<String, usize>,
     /// The time of the last commit in each topic. Empty from a coordinator of release 0.4.0.
     #[serde(default)]
     pub(super) last_commits_ms: BTreeMap<String, i64>,
@@ -49,17 +47,17 @@ pub(crate) struct Snapshot {
 /// The committed offset of a partition, or the start offset of a share group.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Commit {
-    pub(in crate::operator) topic: String,
-    pub(in crate::operator) partition: i32,
-    pub(in crate::operator) offset: i64,
+    pub(crate) topic: String,
+    pub(crate) partition: i32,
+    pub(crate) offset: i64,
     /// The first undelivered offset of a share group, and the number of unfinished records below
     /// that offset. `None` for a consumer group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(in crate::operator) delivered: Option<(Offset, u64)>,
+    pub(crate) delivered: Option<(Offset, u64)>,
 }
 
 /// The `group_type` of a share group.
-pub(in crate::operator) const SHARE: &str = "share";
+pub(crate) const SHARE: &str = "share";
 
 impl Item for Snapshot {
     fn key(&self) -> String {
@@ -67,7 +65,7 @@ impl Item for Snapshot {
     }
 }
 
-pub(in crate::operator) fn error_of(code: ErrorCode) -> Error {
+pub(crate) fn error_of(code: ErrorCode) -> Error {
     match code {
         ErrorCode::GroupIdNotFound => Error::NotFound("no group has this id".to_owned()),
         // A commit from outside the group gets these errors while the group has members.
@@ -123,7 +121,7 @@ fn uncommitted(image: &Image, members: &[Member], commits: &[Commit]) -> BTreeMa
 }
 
 impl Operator {
-    pub(in crate::operator) async fn coordinated(
+    pub(crate) async fn coordinated(
         &self,
         caller: &Caller,
         search: String,
@@ -167,11 +165,7 @@ impl Operator {
         Ok(collector.finish())
     }
 
-    pub(in crate::operator) async fn snapshot(
-        &self,
-        caller: &Caller,
-        id: &str,
-    ) -> Result<Snapshot, Error> {
+    pub(crate) async fn snapshot(&self, caller: &Caller, id: &str) -> Result<Snapshot, Error> {
         let (group, members) = self.membership(caller, id).await.map_err(error_of)?;
         let commits = if group.group_type == SHARE {
             self.start_offsets(caller, id).await
@@ -291,7 +285,7 @@ impl Operator {
 
     /// Commits from outside the group, as AlterConsumerGroupOffsets does, or sets the start offsets of a
     /// share group.
-    pub(in crate::operator) async fn commit(
+    pub(crate) async fn commit(
         &self,
         caller: &Caller,
         id: String,

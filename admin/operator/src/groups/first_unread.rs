@@ -6,8 +6,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use mainstem_admin_types::lag_time::LagTime;
 use mainstem_broker_core::{Core, Isolation};
-use mainstem_broker_mqtt::lag_time::{LagTime, REREAD_INTERVAL};
+use mainstem_broker_mqtt::lag_time::REREAD_INTERVAL;
 use mainstem_log::{Chunk, Partition, Read, ReadError};
 use mainstem_record::{Batches, Offset, PartitionId, TimestampMs, records};
 use parking_lot::Mutex;
@@ -38,7 +39,7 @@ pub(crate) struct Unread {
 
 /// The searches in the partitions that this node leads.
 #[derive(Default)]
-pub(in crate::operator) struct FirstUnread {
+pub(crate) struct FirstUnread {
     bookmarks: Mutex<BTreeMap<ReadPosition, Bookmark>>,
 }
 

@@ -7,14 +7,14 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream};
+use mainstem_admin_types::lag_time::LagTime;
 use mainstem_broker_core::{leader_of, query::fanout};
 use mainstem_broker_groups::ShareOffset;
-use mainstem_broker_mqtt::lag_time::LagTime;
 use mainstem_metadata::{FeatureLevel, Image};
 use mainstem_record::{BrokerId, Offset};
 
 use super::{Commit, ReadPosition, Unread, id_of};
-use crate::operator::{
+use crate::{
     Operator,
     ends::Ends,
     rpc::{Answer, Request},
@@ -137,7 +137,7 @@ impl Operator {
         times
     }
 
-    pub(in crate::operator) async fn led_lag_times(
+    pub(crate) async fn led_lag_times(
         &self,
         mut positions: Vec<ReadPosition>,
     ) -> Vec<(ReadPosition, Unread)> {

@@ -3,30 +3,16 @@
 
 use std::cmp::Reverse;
 
-use mainstem_broker_core::{
-    Caller,
-    query::common::{Error, Paging},
-};
-use serde::{Deserialize, Serialize};
+use mainstem_admin_types::{common::Error, operator::LaggingGroups};
+use mainstem_broker_core::{Caller, query::page::Paging};
 
-use crate::operator::{Operator, api::Group};
+use crate::Operator;
 
 /// The maximum number of groups in the result.
 const LIMIT_MAX: usize = 100;
 /// At most this many pages of `PAGE_GROUPS` groups are compared.
 const PAGES_MAX: usize = 10;
 const PAGE_GROUPS: usize = 1_000;
-
-/// The groups with the most lag.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct LaggingGroups {
-    /// The groups that have lag, highest first.
-    pub items: Vec<Group>,
-    /// The number of groups that were compared.
-    pub groups: usize,
-    /// False if a group was not compared, because a node has not answered or because of the bound.
-    pub complete: bool,
-}
 
 impl Operator {
     /// Returns the `limit` groups with the most lag among the groups that `caller` may describe,

@@ -10,14 +10,18 @@ mod sampler;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mainstem_admin_types::{
+    common::{Error, Page},
+    lag_time::LagTime,
+    operator::{Group, GroupOffset, Member},
+};
 use mainstem_broker_core::{
     Caller,
     query::{
-        common::{Error, Page, Paging},
-        fanout, page,
+        fanout,
+        page::{self, Paging},
     },
 };
-use mainstem_broker_mqtt::lag_time::LagTime;
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::Image;
 use mainstem_record::{PartitionId, PartitionIndex};
@@ -25,11 +29,9 @@ use mainstem_record::{PartitionId, PartitionIndex};
 pub(crate) use self::coordinator::{Commit, Snapshot};
 pub(super) use self::coordinator::{SHARE, error_of};
 pub(crate) use self::first_unread::{ReadPosition, Unread};
-pub use self::lagging::LaggingGroups;
 pub(super) use self::{first_unread::FirstUnread, sampler::LagSamples};
 use super::{
     Operator,
-    api::{Group, GroupOffset, Member},
     ends::Ends,
     rpc::{Answer, Request, unexpected},
 };

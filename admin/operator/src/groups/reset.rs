@@ -5,17 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mainstem_broker_core::{Caller, query::common::Error};
+use mainstem_admin_types::{
+    common::Error,
+    operator::{GroupReset, MovedOffset, Origin, ResetGroup},
+};
+use mainstem_broker_core::Caller;
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_record::PartitionId;
 
 use super::{Commit, coordinator::in_use, id_of};
-use crate::operator::{
-    Operator,
-    api::{GroupReset, MovedOffset, Origin, ResetGroup},
-    partitions_of,
-    rpc::Request,
-};
+use crate::{Operator, partitions_of, rpc::Request};
 
 /// The partitions that a reset affects, by topic and index.
 type Targets = BTreeMap<(String, i32), Target>;

@@ -6,13 +6,14 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream};
-use mainstem_broker_mqtt::lag_time::{LagHistory, LagTime, SAMPLE_INTERVAL, set_gauge};
+use mainstem_admin_types::lag_time::LagTime;
+use mainstem_broker_mqtt::lag_time::{LagHistory, SAMPLE_INTERVAL, set_gauge};
 use mainstem_env::metric;
 use parking_lot::Mutex;
 use prometheus::IntGaugeVec;
 
 use super::{Snapshot, commits_of};
-use crate::operator::{Operator, rpc::internal_caller};
+use crate::{Operator, rpc::internal_caller};
 
 /// The maximum number of groups whose offsets are read concurrently.
 const SNAPSHOTS_MAX: usize = 16;
@@ -27,7 +28,7 @@ pub(super) type TopicLagTimes = BTreeMap<String, LagTime>;
 
 /// The recent samples of the groups that this node coordinates, by group id.
 #[derive(Default)]
-pub(in crate::operator) struct LagSamples(Mutex<BTreeMap<String, LagHistory<TopicLagTimes>>>);
+pub(crate) struct LagSamples(Mutex<BTreeMap<String, LagHistory<TopicLagTimes>>>);
 
 // === impl LagSamples ===
 
@@ -44,7 +45,7 @@ impl LagSamples {
 
 impl Operator {
     /// Registers the gauge, and samples until the node stops or the operator is dropped.
-    pub(in crate::operator) fn start_lag_sampler(&self) -> Result<(), prometheus::Error> {
+    pub(crate) fn start_lag_sampler(&self) -> Result<(), prometheus::Error> {
         let core = self.core().clone();
         let gauge = metric!(core.registry,
             IntGaugeVec "mainstem_consumer_group_lag_seconds" ["group"],

@@ -3,17 +3,12 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use mainstem_broker_core::query::{
-    common::Error,
-    page::{decode_cursor, encode_cursor},
-};
+use mainstem_admin_types::{common::Error, operator::Origin};
+use mainstem_broker_core::query::page::{decode_cursor, encode_cursor};
 use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use serde::{Deserialize, Serialize};
 
-use crate::operator::{
-    api::Origin,
-    ends::{Bounds, Ends},
-};
+use crate::ends::{Bounds, Ends};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Direction {

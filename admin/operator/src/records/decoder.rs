@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use mainstem_admin_types::operator::Encoding;
 use mainstem_broker_mapping::HEADER_VALUE_SCHEMA;
 use mainstem_payload::{Fit, Form, Format, ID_PREFIX_BYTES, Schema, decode_by_numbers, framed_id};
 use mainstem_record::RecordView;
@@ -13,7 +14,6 @@ use mainstem_sparkplug::Birth;
 use serde_json::Value;
 
 use super::payload;
-use crate::operator::api::Encoding;
 
 /// The largest id that is looked up although the whole value also fits the topic's schema.
 const LIKELY_ID_MAX: u32 = 1 << 20;

@@ -7,6 +7,7 @@
 
 use std::cell::OnceCell;
 
+use mainstem_admin_types::operator::Encoding;
 use mainstem_payload::Form;
 use serde_json::Value;
 
@@ -14,7 +15,6 @@ use super::{
     decoder::{Decoder, Stored},
     payload,
 };
-use crate::operator::api::Encoding;
 
 pub(super) struct Fields<'a> {
     decoder: &'a Decoder,

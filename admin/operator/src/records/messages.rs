@@ -1,9 +1,10 @@
 //! Decodes retained messages, and encodes a message to publish, by their topic's schema.
 
-use mainstem_broker_core::{
-    Caller,
-    query::common::{Binary, Error},
+use mainstem_admin_types::{
+    common::{Binary, Error},
+    operator::{Decoded, Encoding},
 };
+use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::sparkplug::birth_of;
 use mainstem_sparkplug::{Birth, Topic};
 
@@ -12,10 +13,7 @@ use super::{
     payload,
     view::decoded,
 };
-use crate::operator::{
-    Operator,
-    api::{Decoded, Encoding},
-};
+use crate::Operator;
 
 impl Operator {
     /// Decodes the retained message of `topic`, whose payload the caller has been shown as

@@ -33,7 +33,14 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, stream};
-use mainstem_broker_core::{Caller, query::common::Error};
+use mainstem_admin_types::{
+    common::Error,
+    operator::{
+        Encoding, Grouping, Origin, RECORDS_PAGE_MAX, ReadRecords, Record, RecordPage, SearchPage,
+        Selector, Start, Summary, Unavailable,
+    },
+};
+use mainstem_broker_core::Caller;
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
@@ -51,10 +58,6 @@ use self::{
 };
 use super::{
     Operator,
-    api::{
-        Encoding, Grouping, Origin, RECORDS_PAGE_MAX, ReadRecords, Record, RecordPage, SearchPage,
-        Selector, Start, Summary, Unavailable,
-    },
     ends::{Bounds, Ends},
     partitions_of,
 };
@@ -180,30 +183,13 @@ fn unscanned_ms(cursor: &Cursor, ends: &Ends, scans: &[Scan], failures: &Failure
     left.map(|(id, _)| cursor.newest_ms(*id)).max()
 }
 
-impl<T> RecordPage<T> {
-    /// Converts the items, and keeps the cursors and counts.
-    pub fn map_items<U>(self, convert: impl FnOnce(Vec<T>) -> Vec<U>) -> RecordPage<U> {
-        RecordPage {
-            items: convert(self.items),
-            next: self.next,
-            more: self.more,
-            tail: self.tail,
-            unavailable: self.unavailable,
-            scanned: self.scanned,
-            remaining: self.remaining,
-        }
-    }
-}
-
-impl Start {
-    /// Whether the read returns the newest records first.
-    pub fn is_backward(&self) -> bool {
-        match self {
-            Self::Forward(_) => false,
-            Self::Backward(_) => true,
-            Self::Cursor(text) => {
-                Cursor::decode(text).is_ok_and(|cursor| cursor.direction == Direction::Backward)
-            }
+/// Whether a read from `start` returns the newest records first.
+pub fn is_backward(start: &Start) -> bool {
+    match start {
+        Start::Forward(_) => false,
+        Start::Backward(_) => true,
+        Start::Cursor(text) => {
+            Cursor::decode(text).is_ok_and(|cursor| cursor.direction == Direction::Backward)
         }
     }
 }
@@ -262,7 +248,7 @@ impl Operator {
         read: &ReadRecords,
         grouping: Grouping,
     ) -> Result<SearchPage<Summary>, Error> {
-        if read.start.is_backward() {
+        if is_backward(&read.start) {
             return Err(Error::Invalid("a summary reads only forward".to_owned()));
         }
         if grouping.step_ms.is_some_and(|step_ms| step_ms < 1) {

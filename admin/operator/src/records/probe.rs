@@ -1,9 +1,11 @@
 //! The search conditions of a read, and the payload fields to extract. The module does no I/O.
 
-use mainstem_broker_core::query::common::Error;
+use mainstem_admin_types::{
+    common::Error,
+    operator::{ConditionReport, Encoding, FIELDS_MAX, Grouping, Parts, Search},
+};
 
 use super::{condition::Condition, fields::Fields};
-use crate::operator::api::{ConditionReport, Encoding, FIELDS_MAX, Grouping, Parts, Search};
 
 /// The maximum size of a search text or a field path.
 const TERM_BYTES_MAX: usize = 256;

@@ -6,7 +6,8 @@
 
 use std::{ops::Range, sync::Arc};
 
-use mainstem_broker_core::{Caller, query::common::Error};
+use mainstem_admin_types::common::Error;
+use mainstem_broker_core::Caller;
 
 use super::{Cursor, Direction, Operator, Origin, Probe, ReadRecords};
 

@@ -26,7 +26,7 @@ use super::{
     tally::Tally,
     view::{SizedRecord, Viewer},
 };
-use crate::operator::{Operator, ends::Bounds, registry::LOOKUP_WAIT};
+use crate::{Operator, ends::Bounds, registry::LOOKUP_WAIT};
 
 /// The maximum bytes that a partition scan for the admin API reads from the log at once.
 const READ_BYTES_MAX: usize = 1 << 20;

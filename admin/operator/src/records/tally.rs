@@ -5,6 +5,7 @@ use std::{
     sync::Arc,
 };
 
+use mainstem_admin_types::operator::{Encoding, Figure, Grouping, Numbers, Summary};
 use mainstem_record::RecordView;
 use mainstem_sparkplug::Birth;
 
@@ -13,7 +14,6 @@ use super::{
     payload,
     view::{Viewer, decoded, excerpt},
 };
-use crate::operator::api::{Encoding, Figure, Grouping, Numbers, Summary};
 
 /// The maximum bytes that a summary of records keeps of the latest value, and of a record key that
 /// serves as the summary's name.

@@ -9,7 +9,7 @@ use super::probe::Probe;
 
 /// Lets only one of the admin API's reads of records at a time decode or search payloads. Waiting
 /// reads are served in order.
-pub(in crate::operator) struct InspectionGate {
+pub(crate) struct InspectionGate {
     work: Arc<Semaphore>,
     /// The semaphore that searches and summaries of records acquire before `work`, so that a plain
     /// listing waits behind at most one search.
@@ -63,9 +63,9 @@ impl InspectionGate {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
+    use mainstem_admin_types::operator::{Encoding, Search};
 
     use super::*;
-    use crate::operator::api::{Encoding, Search};
 
     fn probe(text: Option<&str>, decode: Option<Encoding>) -> Probe {
         let search = Search {

@@ -2,7 +2,10 @@
 
 use std::{ops::Range, sync::Arc};
 
-use mainstem_broker_core::query::common::Binary;
+use mainstem_admin_types::{
+    common::Binary,
+    operator::{Decoded, Encoding, Excerpt, HEADERS_MAX, KafkaView, Parts, Record},
+};
 use mainstem_broker_mapping::{View, topic};
 use mainstem_broker_mqtt::{Lens, SparkplugBirths};
 use mainstem_metadata::Topic;
@@ -16,7 +19,6 @@ use super::{
     probe::Probe,
     text::{contains, contains_escaped, is_json_text},
 };
-use crate::operator::api::{Decoded, Encoding, Excerpt, HEADERS_MAX, KafkaView, Parts, Record};
 
 /// The estimated bytes of JSON that each record and each header adds to a page, beyond its content.
 pub(super) const OVERHEAD_BYTES: usize = 256;

@@ -2,20 +2,20 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_broker_core::{Caller, query::common::Error};
+use mainstem_admin_types::{
+    common::Error,
+    operator::{
+        CHECKED_RECORDS_MAX, CheckSchema, Excerpt, InvalidRecord, Origin, RECORDS_PAGE_MAX,
+        ReadRecords, Record, SchemaChecked, Search, Selector, Start,
+    },
+};
+use mainstem_broker_core::Caller;
 use mainstem_broker_mqtt::schemas::{CompiledSchema, Versions};
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_record::FrameMark;
 
-use super::{
-    api::{CHECKED_RECORDS_MAX, CheckSchema, InvalidRecord, SchemaChecked},
-    no_schema,
-    plan::Plan,
-};
-use crate::operator::{
-    Operator,
-    api::{Excerpt, Origin, RECORDS_PAGE_MAX, ReadRecords, Record, Search, Selector, Start},
-};
+use super::{no_schema, plan::Plan};
+use crate::Operator;
 
 /// The number of invalid records that a result names.
 const EXAMPLES_MAX: usize = 20;

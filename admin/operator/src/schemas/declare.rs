@@ -3,7 +3,11 @@
 
 use std::sync::Arc;
 
-use mainstem_broker_core::{Caller, query::common::Error};
+use mainstem_admin_types::{
+    common::Error,
+    operator::{DeclareSchema, SchemaDeclared},
+};
+use mainstem_broker_core::Caller;
 use mainstem_broker_mqtt::schemas::source_of;
 use mainstem_metadata::{
     FeatureLevel, Image,
@@ -11,11 +15,7 @@ use mainstem_metadata::{
 };
 use mainstem_payload::Format;
 
-use super::{
-    api::{DeclareSchema, SchemaDeclared},
-    check_may_have_schema, dead_letter_name,
-    plan::Plan,
-};
+use super::{check_may_have_schema, dead_letter_name, plan::Plan};
 use crate::Operator;
 
 /// Whether two versions are equal but for line endings and byte order marks, which editors and git

@@ -3,7 +3,6 @@
 //! A change is validated before the registry or the metadata is written. The node that gets the
 //! request talks to the registry, and copies everything that publishes need into the metadata.
 
-pub(super) mod api;
 mod check;
 mod declare;
 mod plan;
@@ -14,10 +13,13 @@ mod warnings;
 
 use std::sync::Arc;
 
+use mainstem_admin_types::{
+    common::Error,
+    operator::{SchemaInfo, SetSchema},
+};
 use mainstem_broker_core::{
     Caller, TopicError,
     core::is_legal_topic_name,
-    query::common::Error,
     topics::{NewTopic, Replicas, configs::choices},
 };
 use mainstem_broker_mqtt::schemas::{CompiledSchema, source_of};
@@ -28,10 +30,7 @@ use mainstem_metadata::{
     schemas::{AlterSchema, DEAD_LETTER_SUFFIX, OnInvalid, TopicSchema},
 };
 
-use self::{
-    api::{SchemaInfo, SetSchema},
-    plan::Plan,
-};
+use self::plan::Plan;
 use super::Operator;
 
 fn no_schema(topic: &str) -> Error {

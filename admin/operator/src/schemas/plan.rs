@@ -1,6 +1,6 @@
 //! Computes the schema that a topic has after a change. No I/O.
 
-use mainstem_broker_core::query::common::Error;
+use mainstem_admin_types::common::Error;
 use mainstem_metadata::schemas::{
     FORMER_IDS_MAX, OnInvalid, SchemaFormat, SchemaVersion, TopicSchema, VERSIONS_MAX,
 };

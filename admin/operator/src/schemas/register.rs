@@ -1,6 +1,6 @@
 //! Adds the versions of a topic's schema to the registry.
 
-use mainstem_broker_core::query::common::Error;
+use mainstem_admin_types::common::Error;
 use mainstem_broker_mqtt::schemas::source_of;
 use mainstem_http_client::RegistryError;
 use mainstem_payload::Schema;

@@ -1,10 +1,10 @@
 //! Turns the files or the subject of a request into a version that is known to compile.
 
-use mainstem_broker_core::query::common::Error;
+use mainstem_admin_types::{common::Error, operator::SchemaSource};
 use mainstem_metadata::schemas::{SchemaFile, SchemaFormat, SchemaVersion, TopicSchema};
 use mainstem_payload::{Format, Schema, Source, SourceFile};
 
-use super::{api::SchemaSource, register::registry_error};
+use super::register::registry_error;
 use crate::Operator;
 
 fn invalid(text: &str) -> Error {

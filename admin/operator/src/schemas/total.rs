@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use mainstem_broker_core::query::common::Error;
+use mainstem_admin_types::common::Error;
 use mainstem_broker_mqtt::schemas::source_of;
 use mainstem_metadata::schemas::TopicSchema;
 use mainstem_payload::Schema;
@@ -23,7 +23,7 @@ const TOTAL_BYTES_MAX: usize = 64 << 20;
 
 /// The sizes that this node has measured. The lock admits one change at a time.
 #[derive(Default)]
-pub(in crate::operator) struct SchemaTotal(Mutex<Sizes>);
+pub(crate) struct SchemaTotal(Mutex<Sizes>);
 
 #[derive(Default)]
 struct Sizes {

@@ -2,7 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_broker_core::{Caller, query::common::Error};
+use mainstem_admin_types::common::Error;
+use mainstem_broker_core::Caller;
 use mainstem_broker_mqtt::schemas::CompiledSchema;
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::{Image, schemas::TopicSchema};

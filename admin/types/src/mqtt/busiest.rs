@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Error, Unreachable};
+use crate::common::{Error, Unreachable};
 
 /// The maximum number of items in a [`Ranking`].
 const RANKED_MAX: usize = 500;

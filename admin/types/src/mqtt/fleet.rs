@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Binary, DeviceVerdict, LastDisconnect, Retained, Session, Unreachable};
+use super::{DeviceVerdict, LastDisconnect, Retained, Session};
+use crate::common::{Binary, Unreachable};
 
 /// A count of retained messages or of a session's waiting messages, which may have stopped early to
 /// bound the work.

@@ -1,6 +1,5 @@
 //! The rights of a login, in the form that operators see.
 
-use mainstem_broker_core::{LoginRights, LoginRule};
 use serde::{Deserialize, Serialize};
 
 /// The MQTT permissions that a login service or token granted to a client, as the admin API shows
@@ -34,32 +33,4 @@ pub struct ShownRule {
     /// The RETAIN flag that a publish must have to match this access rule. `None` matches both
     /// values.
     pub retain: Option<bool>,
-}
-
-impl From<&LoginRights> for ShownRights {
-    fn from(rights: &LoginRights) -> Self {
-        Self {
-            is_superuser: rights.allows_all,
-            roles: rights.roles.clone(),
-            acl: rights.rules.iter().map(ShownRule::from).collect(),
-            denies_rest: rights.denies_rest,
-        }
-    }
-}
-
-impl From<&LoginRule> for ShownRule {
-    fn from(rule: &LoginRule) -> Self {
-        let action = match (rule.on_publish, rule.on_subscribe) {
-            (true, true) => "all",
-            (true, false) => "publish",
-            (false, _) => "subscribe",
-        };
-        Self {
-            permission: if rule.is_allow { "allow" } else { "deny" }.to_owned(),
-            action: action.to_owned(),
-            topic: format!("{}{}", if rule.is_exact { "eq " } else { "" }, rule.topic),
-            qos: (0..=2).filter(|qos| rule.qos & (1 << qos) != 0).collect(),
-            retain: rule.retain,
-        }
-    }
 }

@@ -3,25 +3,28 @@
 //! if the key does not apply. Times are milliseconds since the Unix epoch.
 
 mod busiest;
+pub mod device;
 mod fleet;
 mod login;
+pub mod payloads;
 mod rebalance;
 mod recipients;
+pub mod requests;
+pub mod routes;
 mod shared;
 mod sites;
 mod trouble;
 
 use std::net::{IpAddr, SocketAddr};
 
-use mainstem_broker_core::query::bounded::list;
-pub use mainstem_broker_core::query::{
-    common::{Binary, Error, PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX, Page, Paging, Unreachable},
-    name_search::NameSearch,
-};
-use mainstem_broker_mapping::{MessageProperties, USER_PROPERTIES_MAX};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::sites::SiteCondition;
+use crate::{
+    bounded::list,
+    common::{Binary, Page, Unreachable},
+    name_search::NameSearch,
+};
+
 pub use self::{
     busiest::{DeviceRate, MqttTopicRate, Ranking, check_ranking_limit},
     fleet::{CountedBranch, Fleet, FleetWaiting, ListedDevice, MessageCount, RetainedValue},
@@ -30,8 +33,8 @@ pub use self::{
     recipients::{PublishReport, Recipients},
     shared::SharedSubscription,
     sites::{
-        SITE_REPORT_BYTES_MAX, SITE_REPORT_INTERVAL, SITE_REPORT_TOPIC, Site, SiteHealth,
-        SiteLinkState, SiteList, SiteReport, SiteSetAside, SiteState,
+        SITE_REPORT_BYTES_MAX, SITE_REPORT_INTERVAL, SITE_REPORT_TOPIC, Site, SiteCondition,
+        SiteHealth, SiteLinkState, SiteList, SiteReport, SiteSetAside, SiteState,
     },
     trouble::{
         AccessFailures, ConnectionEnd, DeviceState, DeviceVerdict, Diagnosis, Grant,
@@ -45,6 +48,8 @@ pub use crate::lag_time::{LagTime, LagTrend};
 pub const TRACE_SECONDS_DEFAULT: u32 = 60;
 /// The maximum duration of a trace, in seconds.
 pub const TRACE_SECONDS_MAX: u32 = 3_600;
+/// The maximum number of user properties in the [`Properties`] of a message.
+pub const USER_PROPERTIES_MAX: usize = 4096;
 
 /// The criteria that select the clients or sessions of a listing.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -478,19 +483,6 @@ pub struct TracedMessage {
     pub properties: Vec<(String, String)>,
 }
 
-impl From<MessageProperties> for Properties {
-    fn from(properties: MessageProperties) -> Self {
-        Self {
-            payload_format: properties.payload_format,
-            expiry_seconds: properties.expiry_s,
-            content_type: properties.content_type,
-            response_topic: properties.response_topic,
-            correlation_data: properties.correlation_data.as_deref().map(Binary::of),
-            user_properties: properties.user,
-        }
-    }
-}
-
 /// The parts of a message, other than the payload, that an MQTT subscriber gets.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MqttView {
@@ -596,4 +588,52 @@ pub struct Cancelled {
     /// True if cancelling delayed messages ran out of time, and the operator must repeat the
     /// request for the rest.
     pub more: bool,
+}
+
+impl Presence {
+    pub fn to_json(&self) -> Vec<u8> {
+        // Serializing strings, numbers and booleans cannot fail.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    /// Whether a record's JSON reports a connect. The JSON begins with the event.
+    pub fn is_connected(value: &[u8]) -> bool {
+        value.starts_with(b"{\"event\":\"connected\"")
+    }
+
+    pub fn from_json(json: &[u8]) -> Option<Self> {
+        serde_json::from_slice(json).ok()
+    }
+
+    /// Turns a `connected` presence record into a `disconnected` one with this reason and time. A
+    /// record that already has an end keeps the first reason.
+    pub fn end(&mut self, reason: &str, at_ms: i64) {
+        if self.event == PresenceEvent::Connected {
+            self.event = PresenceEvent::Disconnected;
+            self.ts = at_ms.max(self.connected_at);
+            (self.disconnected_at, self.reason) = (Some(self.ts), Some(reason.to_owned()));
+        }
+    }
+
+    /// The `connected` record of the same connection.
+    pub fn beginning(&self) -> Self {
+        Self {
+            event: PresenceEvent::Connected,
+            ts: self.connected_at,
+            disconnected_at: None,
+            reason: None,
+            ..self.clone()
+        }
+    }
+
+    /// Returns the record without the fields that only `connected` has.
+    pub fn ending(self) -> Self {
+        Self {
+            keepalive: None,
+            clean_start: None,
+            expiry_interval: None,
+            session_present: None,
+            ..self
+        }
+    }
 }

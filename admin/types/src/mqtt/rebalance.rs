@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Unreachable;
+use crate::common::Unreachable;
 
 /// The maximum length of [`MoveClients::to`].
 pub const MOVED_CLIENTS_MAX: usize = 10_000;

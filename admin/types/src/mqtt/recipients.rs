@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Published, Unreachable};
+use super::Published;
+use crate::common::Unreachable;
 
 /// The response to an operator's publish, with the sessions that will get the message.
 #[derive(Debug, Serialize, Deserialize)]

@@ -1,5 +1,5 @@
 //! The parameters and bodies of the routes that inspect MQTT and act on it. The command line shares
-//! them. The responses are those of [`mainstem_broker::mqtt_api`].
+//! them. The responses are those of [`crate::mqtt`].
 
 use serde::{Deserialize, Serialize};
 
@@ -112,4 +112,14 @@ pub struct EventsQuery {
 #[serde(deny_unknown_fields)]
 pub struct OfTrace {
     pub id: String,
+}
+
+/// The body of `/mqtt/delayed/cancel`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CancelDelayed {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub filter: Option<String>,
 }

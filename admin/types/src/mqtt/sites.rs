@@ -43,7 +43,7 @@ pub enum SiteState {
 /// The worst thing that a report says. It is stored beside the report, so that counting the sites
 /// decodes no JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SiteCondition {
+pub enum SiteCondition {
     Ok = 0,
     Degraded = 1,
     Behind = 2,
@@ -161,7 +161,7 @@ impl SiteState {
 // === impl SiteCondition ===
 
 impl SiteCondition {
-    pub(crate) fn from_code(code: u8) -> Option<Self> {
+    pub fn from_code(code: u8) -> Option<Self> {
         [
             Self::Ok,
             Self::Degraded,
@@ -174,7 +174,7 @@ impl SiteCondition {
     }
 
     /// Returns the state of a site whose last report has this condition, and is `age_ms` old.
-    pub(crate) fn state(self, age_ms: i64) -> SiteState {
+    pub fn state(self, age_ms: i64) -> SiteState {
         let back_off_ms = if self == Self::Halted { BACK_OFF_MS } else { 0 };
         if age_ms > DORMANT_AFTER_MS {
             return SiteState::Dormant;
@@ -209,7 +209,7 @@ impl SiteHealth {
 
 impl SiteReport {
     /// Returns `None` if `json` is malformed, or has too long a list.
-    pub(crate) fn parse(json: &[u8]) -> Option<Self> {
+    pub fn parse(json: &[u8]) -> Option<Self> {
         // The parser would not check the UTF-8 of unknown keys' values.
         let report: Self = serde_json::from_str(str::from_utf8(json).ok()?).ok()?;
         let lengths = [
@@ -226,7 +226,7 @@ impl SiteReport {
         self.condition().state(0)
     }
 
-    pub(crate) fn condition(&self) -> SiteCondition {
+    pub fn condition(&self) -> SiteCondition {
         if self.link_state != SiteLinkState::Connected {
             SiteCondition::Halted
         } else if self.set_aside > 0 {
@@ -242,7 +242,7 @@ impl SiteReport {
 
     /// Removes the error texts, which can name any topic or file of the site. Returns whether there
     /// were any.
-    pub(crate) fn remove_texts(&mut self) -> bool {
+    pub fn remove_texts(&mut self) -> bool {
         let had_texts = self.last_error.is_some()
             || !self.set_aside_topics.is_empty()
             || !self.faults.is_empty();
@@ -258,7 +258,7 @@ impl SiteReport {
 impl Site {
     /// Returns the key that sorts the worst site first. Within a state, that is the longest silence
     /// or the longest lag.
-    pub(crate) fn rank(&self) -> (SiteState, Reverse<u64>, &str) {
+    pub fn rank(&self) -> (SiteState, Reverse<u64>, &str) {
         let seconds = match self.state {
             SiteState::Silent | SiteState::Dormant => self.report_age_seconds,
             SiteState::Stuck | SiteState::Behind => self.report.lag_seconds.unwrap_or(0),

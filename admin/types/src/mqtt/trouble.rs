@@ -2,10 +2,13 @@
 
 use std::{net::IpAddr, num::NonZeroU32};
 
-use mainstem_broker_security::Denial;
 use serde::{Deserialize, Serialize};
 
-use super::{NameSearch, Page, Unreachable};
+use crate::{
+    common::{Page, Unreachable},
+    name_search::NameSearch,
+    security::Denial,
+};
 
 /// The state of a device. Every state other than `Online` and `Offline` counts as trouble.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

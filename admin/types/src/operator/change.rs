@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::operator::api::{Config, Origin};
+use crate::operator::{Config, Origin};
 
 /// An atomic change of a topic's or a group's configs.
 #[derive(Debug, Serialize, Deserialize)]

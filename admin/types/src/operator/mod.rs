@@ -1,27 +1,34 @@
 //! The request and response types of the admin API for topics, records, groups and traffic. The
-//! conventions follow [`mainstem_broker_mqtt::mqtt_api`]: every key of a response is present, and
-//! times are milliseconds since the Unix epoch.
+//! conventions follow [`crate::mqtt`]: every key of a response is present, and times are
+//! milliseconds since the Unix epoch.
+
+mod change;
+mod numbers;
+mod schemas;
+mod search;
+mod setup;
 
 use std::collections::BTreeMap;
 
-use mainstem_broker_core::query::bounded::list;
-use mainstem_broker_core::query::common::{Binary, Unreachable};
-pub use mainstem_broker_core::traffic::TopicRates;
-use mainstem_broker_mqtt::lag_time::LagTime;
-pub use mainstem_broker_mqtt::mqtt_api::MqttView;
-pub use mainstem_broker_security::Denial;
 use serde::{Deserialize, Serialize};
 
-pub use super::change::{api::*, config_loss};
-pub use super::groups::LaggingGroups;
-pub use super::numbers::{Figure, Numbers};
-pub use super::records::Condition;
-pub use super::schemas::api::*;
-pub use super::search::{
-    ConditionReport, Decoded, Encoding, FIELDS_MAX, Grouping, Parts, Search, SearchPage, Summary,
+use crate::{
+    bounded::list,
+    common::{Binary, Unreachable},
+    lag_time::LagTime,
+    mqtt::MqttView,
 };
-pub use super::setup::{DeclareTopic, NodeDefaults, StoredLink, StoredSetup, StoredTopic};
-pub use crate::backup::{BackupState, Backups};
+
+pub use self::{
+    change::*,
+    numbers::{Figure, Numbers},
+    schemas::*,
+    search::{
+        ConditionReport, Decoded, Encoding, FIELDS_MAX, Grouping, Parts, Search, SearchPage,
+        Summary,
+    },
+    setup::{DeclareTopic, NodeDefaults, StoredLink, StoredSetup, StoredTopic},
+};
 
 /// The maximum number of records in a page, unless the read names [`Parts`].
 pub const RECORDS_PAGE_MAX: usize = 1_000;
@@ -112,6 +119,30 @@ pub struct ConfigOverride {
     pub node: i32,
     /// The value, with a unit if one fits.
     pub display: String,
+}
+
+/// The traffic of a topic per second.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct TopicRates {
+    /// Appended records, including transaction markers.
+    pub records_in: f64,
+    /// Bytes of the batches appended.
+    pub bytes_in: f64,
+    /// Records fetched by Kafka consumers, and messages delivered to MQTT subscribers.
+    pub records_out: f64,
+    /// Bytes of the batches fetched, and of the payloads delivered.
+    pub bytes_out: f64,
+}
+
+/// The groups with the most lag.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LaggingGroups {
+    /// The groups that have lag, highest first.
+    pub items: Vec<Group>,
+    /// The number of groups that were compared.
+    pub groups: usize,
+    /// False if a group was not compared, because a node has not answered or because of the bound.
+    pub complete: bool,
 }
 
 impl ConfigOverride {
@@ -605,4 +636,19 @@ pub struct Traffic {
     /// The bytes that this node has written to the client connections of one protocol since the
     /// node started.
     pub bytes_out: u64,
+}
+
+impl<T> RecordPage<T> {
+    /// Converts the items, and keeps the cursors and counts.
+    pub fn map_items<U>(self, convert: impl FnOnce(Vec<T>) -> Vec<U>) -> RecordPage<U> {
+        RecordPage {
+            items: convert(self.items),
+            next: self.next,
+            more: self.more,
+            tail: self.tail,
+            unavailable: self.unavailable,
+            scanned: self.scanned,
+            remaining: self.remaining,
+        }
+    }
 }

@@ -34,7 +34,7 @@ pub enum Figure {
 }
 
 impl Figure {
-    pub(super) fn of(number: &Number) -> Option<Self> {
+    pub fn of(number: &Number) -> Option<Self> {
         let double = Self::Double(number.as_f64()?);
         if !double.is_approximate() {
             return Some(double);
@@ -101,7 +101,7 @@ impl fmt::Display for Figure {
 
 impl Numbers {
     /// Returns the statistics of one value.
-    pub(super) fn of(value: Figure, guessed: bool) -> Self {
+    pub fn of(value: Figure, guessed: bool) -> Self {
         Self {
             min: value,
             max: value,

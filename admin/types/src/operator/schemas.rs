@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 pub use mainstem_metadata::schemas::{OnInvalid, SchemaFile, SchemaFormat, SchemaVersion};
 use serde::{Deserialize, Serialize};
 
-use crate::operator::api::Unavailable;
+use crate::operator::Unavailable;
 
 /// The most records that one check of a schema reads.
 pub const CHECKED_RECORDS_MAX: u64 = 100_000;

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::api::{Excerpt, Numbers, RecordPage};
+use crate::operator::{Excerpt, Numbers, RecordPage};
 
 /// The maximum number of payload fields that one read of records may extract.
 pub const FIELDS_MAX: usize = 16;

@@ -5,10 +5,10 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
+use mainstem_admin_types::cluster::{DrainState, DrainStatus};
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{Broker, Command, Image, ProposeError, QuorumStatus};
 use mainstem_record::{BrokerId, Member};
-use serde::{Deserialize, Serialize};
 
 use super::{ClusterAdmin, check_upgraded, rpc};
 use crate::{
@@ -23,46 +23,6 @@ const LEAVE_WAIT: Duration = Duration::from_secs(3);
 /// or checks.
 const REMOVE_ATTEMPTS: usize = 20;
 const PAUSE: Duration = Duration::from_millis(100);
-
-/// The progress of a node's drain.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DrainStatus {
-    pub node: i32,
-    pub state: DrainState,
-    /// Whether the node has the broker role. A node without that role has nothing to drain.
-    pub broker: bool,
-    /// Whether the node is offline.
-    pub fenced: bool,
-    /// The number of partitions that the node leads.
-    pub leaders: u64,
-    /// The number of open segments with a replica on the node.
-    pub open_segments: u64,
-    /// The number of sealed segments with a replica on the node.
-    pub sealed_segments: u64,
-    /// The total size of the node's sealed segments.
-    pub sealed_bytes: u64,
-    /// The number of the node's MQTT connections. `None` if the node does not answer, or was not
-    /// asked because it is not draining.
-    pub mqtt_clients: Option<u64>,
-    /// The other brokers that are offline, which a drain may have to wait for.
-    pub offline: Vec<i32>,
-    /// The number of partitions that will have too few replicas once the node is drained.
-    pub under_replicated: u64,
-}
-
-/// The stage of a node's drain.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum DrainState {
-    /// The node accepts segments and clients.
-    Active,
-    /// The node's segments and clients are moving to other brokers.
-    Draining,
-    /// The node has no segments or clients left.
-    Drained,
-    /// The node is no longer part of the cluster.
-    Removed,
-}
 
 fn invalid(message: String) -> TopicError {
     TopicError::new(ErrorCode::InvalidRequest, message)

@@ -10,13 +10,13 @@ use std::{
 };
 
 use bytes::Bytes;
+use mainstem_admin_types::common::{Error, Unreachable};
 use mainstem_env::BoxFuture;
 use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{CallError, Service};
 use mainstem_record::BrokerId;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::common::{Error, Unreachable};
 use crate::{
     calls::{Endpoint, Incoming, Reply, malformed, stopping},
     core::Core,

@@ -6,12 +6,10 @@
 //! repeated.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use mainstem_admin_types::common::{Error, PAGE_ITEMS_MAX, Page};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::{
-    common::{Error, PAGE_ITEMS_MAX, Page, Paging},
-    fanout::Answers,
-};
+use super::fanout::Answers;
 
 /// The maximum number of entries that one node examines for one page, whether or not the entries
 /// are selected.
@@ -99,6 +97,15 @@ pub fn merge<T: Item>(answers: Answers<Scan<T>>, limit: usize) -> Page<T> {
         next: scan.stopped_at.or(horizon).as_ref().map(encode_cursor),
         unreachable: answers.unreachable,
     }
+}
+
+/// A request for one page of a listing.
+#[derive(Debug, Clone)]
+pub struct Paging {
+    /// The [`Page::next`] of the previous page.
+    pub cursor: Option<String>,
+    /// The maximum number of items, from 1 to [`PAGE_ITEMS_MAX`].
+    pub limit: usize,
 }
 
 // === impl Paging ===

@@ -35,14 +35,13 @@ pub use self::{
     health::TierDown,
     open::open_store,
     restore::{
-        RestoreStatus, TopicOutcome,
         planner::{
             Continuation, LosesTopics, LoweredLimit, RetentionLimits, RouteAction, RouteConflict,
             RoutePlanner, RouteSource, SourceTopic, check_route_fits, restored_replicas,
         },
         restore_status, start_restore,
     },
-    status::{TierStatus, tier_status},
+    status::tier_status,
 };
 use crate::{
     core::{BrokerDeps, BrokerError},

@@ -3,33 +3,11 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use mainstem_admin_types::tier::TierStatus;
 use mainstem_metadata::{Image, PartitionRecord, Topic};
-use mainstem_record::Offset;
-use serde::{Deserialize, Serialize};
 
 use super::{Tier, Tiering};
 use crate::gauges::{REFRESH_INTERVAL, TOPIC_LABELS_MAX, count};
-
-/// The status of one tiered partition.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TierStatus {
-    /// The topic's name.
-    pub topic: String,
-    /// The partition's index.
-    pub partition: usize,
-    /// The first offset that can be read.
-    pub log_start: Offset,
-    /// The first offset on the brokers' disks.
-    pub local_start: Offset,
-    /// The offset after the last tiered record, or 0 if there is none.
-    pub tier_end: Offset,
-    /// The total size of the tiered segments.
-    pub tier_bytes: u64,
-    /// The total size of the sealed segments that are not tiered.
-    pub pending_bytes: u64,
-    /// The number of segments in the chain, including the active segment.
-    pub segments: usize,
-}
 
 /// Returns the status of every partition of the topics with `remote.storage.enable`, ordered by
 /// topic name and index.

@@ -25,15 +25,15 @@ use std::{
     time::Duration,
 };
 
+use mainstem_admin_types::mqtt::{
+    ConnectionEnd, DeviceState, GrantedSubscription, RejectedConnect, SentPackets,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use self::{
     table::{ClientTable, Incident},
     window::EventWindow,
-};
-use crate::mqtt_api::{
-    ConnectionEnd, DeviceState, GrantedSubscription, RejectedConnect, SentPackets,
 };
 
 /// The window in which disconnects, takeovers and failed logins are counted.

@@ -9,11 +9,12 @@ use std::{
     sync::Arc,
 };
 
-use mainstem_broker_core::query::{common::Error, page::Range};
+use mainstem_admin_types::{common::Error, mqtt::Selection};
+use mainstem_broker_core::query::page::Range;
 use serde::{Deserialize, Serialize};
 
 use super::offline::OfflineSessions;
-use crate::{mqtt_api::Selection, session::store::Sessions};
+use crate::session::store::Sessions;
 
 /// The length of the longest IPv6 address as text.
 const ADDRESS_BYTES_MAX: usize = 45;

@@ -4,7 +4,10 @@
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use mainstem_broker_core::query::common::Binary;
+use mainstem_admin_types::{
+    common::Binary,
+    mqtt::{Backlog, MessageCount, Waiting},
+};
 use mainstem_broker_follower::{ReadRequest, StartAt};
 use mainstem_broker_mapping::{self as mapping, QoS, Source};
 use mainstem_broker_mqtt_base::{
@@ -18,7 +21,6 @@ use mainstem_record::{Offset, PartitionId};
 use super::{inputs::CountInputs, sessions::SessionAdmin, tracer::cut};
 use crate::{
     delivery::Reading,
-    mqtt_api::{Backlog, MessageCount, Waiting},
     session::{
         inbox::matcher::Matcher,
         state::{SessionEntry, subscription::Subscription},

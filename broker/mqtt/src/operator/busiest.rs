@@ -5,7 +5,10 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, ops::RangeInclusive, sync::Arc, time::Duration};
 
-use mainstem_broker_core::query::common::Error;
+use mainstem_admin_types::{
+    common::Error,
+    mqtt::{Counters, DeviceRate, Ranking, check_ranking_limit},
+};
 use mainstem_env::BoxFuture;
 use tokio::sync::Semaphore;
 
@@ -13,10 +16,7 @@ use super::{
     AdminParts, MqttAdmin,
     rpc::{Answer, Request},
 };
-use crate::{
-    mqtt_api::{Counters, DeviceRate, Ranking, check_ranking_limit},
-    session::state::{SessionEntry, connection::ConnectionCounters},
-};
+use crate::session::state::{SessionEntry, connection::ConnectionCounters};
 
 /// The allowed windows. The longest is half of the time that a node has to answer.
 const WINDOWS_MS: RangeInclusive<u64> = 100..=5_000;

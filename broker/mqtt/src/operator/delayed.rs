@@ -1,12 +1,15 @@
 //! The operator's commands on delayed messages. Every node knows all waiting messages, and the
 //! leaders of the partitions of `__mqtt_delayed` cancel them.
 
+use mainstem_admin_types::{
+    common::{Error, Page, Unreachable},
+    mqtt::{Cancelled, Delayed},
+};
 use mainstem_broker_core::{
     Caller,
     query::{
-        common::{Error, Page, Paging, Unreachable},
         fanout::Answers,
-        page::{self, Collector, Item},
+        page::{self, Collector, Paging},
     },
 };
 use mainstem_broker_mapping::topic;
@@ -19,7 +22,6 @@ use super::{
     MqttAdmin,
     rpc::{Answer, Request},
 };
-use crate::mqtt_api::{Cancelled, Delayed};
 
 /// The number of delayed messages that a listing or a cancellation handles before yielding.
 const STEP: usize = 1_000;
@@ -42,25 +44,17 @@ fn check_filter(filter: &str) -> Result<(), Error> {
     super::check_filter(filter)
 }
 
-impl Item for Delayed {
-    fn key(&self) -> String {
-        self.id.clone()
-    }
-}
-
-impl Delayed {
-    fn of(id: Id, envelope: Envelope, time: &Timeline) -> Self {
-        let due_at_ms = envelope.due_ms(id, time);
-        let publish = envelope.publish;
-        Self {
-            id: id.to_string(),
-            topic: publish.topic,
-            due_at_ms,
-            qos: publish.qos as u8,
-            retain: publish.retain,
-            payload_bytes: publish.payload.len(),
-            client_id: envelope.client_id.to_string(),
-        }
+fn shown_delayed(id: Id, envelope: Envelope, time: &Timeline) -> Delayed {
+    let due_at_ms = envelope.due_ms(id, time);
+    let publish = envelope.publish;
+    Delayed {
+        id: id.to_string(),
+        topic: publish.topic,
+        due_at_ms,
+        qos: publish.qos as u8,
+        retain: publish.retain,
+        payload_bytes: publish.payload.len(),
+        client_id: envelope.client_id.to_string(),
     }
 }
 
@@ -97,8 +91,9 @@ impl MqttAdmin {
                     let name = &envelope.publish.topic;
                     let is_listed = filter.is_none_or(|filter| topic::matches(filter, name))
                         && sight.shows(name);
-                    let item =
-                        || is_listed.then(|| Delayed::of(id, envelope, &parts.core.env.timeline()));
+                    let item = || {
+                        is_listed.then(|| shown_delayed(id, envelope, &parts.core.env.timeline()))
+                    };
                     collector.examine(&id.to_string(), item)
                 });
 

@@ -1,9 +1,7 @@
 //! The operator's view of one client id: the session, the last disconnect and the backlog.
 
-use mainstem_broker_core::{
-    Caller,
-    query::{common::Error, fanout::Answers},
-};
+use mainstem_admin_types::{common::Error, mqtt::Device};
+use mainstem_broker_core::{Caller, query::fanout::Answers};
 use mainstem_env::BoxFuture;
 
 use super::{
@@ -13,7 +11,6 @@ use super::{
     rpc::{Answer, Request},
     sessions::{Scope, SessionAdmin},
 };
-use crate::mqtt_api::Device;
 
 /// Returns the session, backlog and last disconnect that this node has for an MQTT client id, or
 /// `None` if the node has neither a session nor a disconnect.

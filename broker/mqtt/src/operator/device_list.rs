@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use futures_util::future::join;
+use mainstem_admin_types::{
+    common::{Error, Page},
+    mqtt::{ListedDevice, Selection},
+    name_search::NameSearch,
+};
 use mainstem_broker_core::{
     Caller,
-    query::{
-        common::{Error, Page, Paging},
-        name_search::NameSearch,
-        page::{self, Collector, Range, Scan},
-    },
+    query::page::{self, Collector, Paging, Range, Scan},
 };
 use mainstem_env::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -23,7 +24,6 @@ use super::{
     rpc::{Answer, Request},
     sessions::{Scope, SessionAdmin},
 };
-use crate::mqtt_api::{ListedDevice, Selection};
 
 /// The time after which a node stops counting the waiting messages of further sessions, and ends
 /// its part of a page of the device list.

@@ -11,7 +11,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_broker_core::{gauges::count, query::common::Error};
+use mainstem_admin_types::{
+    common::Error,
+    mqtt::{Fleet, FleetWaiting},
+};
+use mainstem_broker_core::gauges::count;
 use mainstem_env::{BoxFuture, metric};
 use mainstem_metadata::FeatureLevel;
 use parking_lot::Mutex;
@@ -27,7 +31,6 @@ use super::{
     rpc::{Answer, Request},
     sessions::SessionAdmin,
 };
-use crate::mqtt_api::{Fleet, FleetWaiting};
 
 /// The pause between two background scans that count the messages waiting for this node's offline
 /// sessions.

@@ -3,8 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use mainstem_broker_core::{Caller, query::common::Error};
-use mainstem_broker_mapping::{self as mapping, Source, TopicOf, View, topic};
+use mainstem_admin_types::{
+    common::{Binary, Error},
+    mqtt::{MqttView, Properties},
+};
+use mainstem_broker_core::Caller;
+use mainstem_broker_mapping::{self as mapping, MessageProperties, Source, TopicOf, View, topic};
 use mainstem_broker_mqtt_base::{is_guarded_certificate, is_readable, is_reserved_for_presence};
 use mainstem_broker_security::MqttRights;
 use mainstem_env::BoxFuture;
@@ -13,7 +17,7 @@ use mainstem_metadata::{Image, Topic};
 use mainstem_record::{PartitionId, RecordView};
 
 use super::{AdminParts, MqttAdmin, check_filter};
-use crate::{SparkplugBirths, mqtt_api::MqttView};
+use crate::SparkplugBirths;
 
 /// Shows Kafka records to an operator as the MQTT messages that a subscriber would get. The lens
 /// holds a snapshot of the routes and of the operator's rights.
@@ -23,6 +27,23 @@ pub struct Lens {
     /// The ACL rights of the operator who views Kafka records as MQTT messages. `None` without
     /// security.
     rights: Option<MqttRights>,
+}
+
+// An operator may publish as many user properties as a client.
+const _: () = assert!(
+    mainstem_admin_types::mqtt::USER_PROPERTIES_MAX == mainstem_broker_mapping::USER_PROPERTIES_MAX
+);
+
+/// Converts the properties of a message to the form that operators see.
+pub(super) fn shown_properties(properties: MessageProperties) -> Properties {
+    Properties {
+        payload_format: properties.payload_format,
+        expiry_seconds: properties.expiry_s,
+        content_type: properties.content_type,
+        response_topic: properties.response_topic,
+        correlation_data: properties.correlation_data.as_deref().map(Binary::of),
+        user_properties: properties.user,
+    }
 }
 
 impl MqttAdmin {
@@ -136,7 +157,7 @@ impl Lens {
         MqttView {
             qos: message.qos as u8,
             retain: message.retain,
-            properties: message.properties.into(),
+            properties: shown_properties(message.properties),
             topic: message.topic,
         }
     }

@@ -2,15 +2,17 @@
 
 use std::{ops::Bound, sync::Arc, vec};
 
-use mainstem_broker_core::query::page::{Collector, Item, Range, Scan};
+use mainstem_admin_types::mqtt::{Selection, Session, Subscription};
+use mainstem_broker_core::query::{
+    keys::{split_subscription_key, subscription_key},
+    page::{Collector, Item, Range, Scan},
+};
 use mainstem_broker_mapping::topic;
 
 use super::{
-    keys::{split_subscription_key, subscription_key},
     sessions::{Scope, SessionAdmin},
     subscribers,
 };
-use crate::mqtt_api::{Selection, Session, Subscription};
 
 /// The number of a session's subscriptions that an operator's listing reads while holding the
 /// session's lock. Other tasks run in between.

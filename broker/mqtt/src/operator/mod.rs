@@ -14,7 +14,6 @@ mod device;
 mod device_list;
 pub(crate) mod fleet;
 mod inputs;
-mod keys;
 mod lens;
 mod list;
 mod offline;
@@ -41,12 +40,15 @@ mod users;
 
 use std::sync::Arc;
 
+use mainstem_admin_types::{
+    common::{Error, Page},
+    mqtt::{Client, Ended, Selection, Session, Subscription},
+};
 use mainstem_broker_core::{
     Caller, Core,
     query::{
-        common::{Error, Page, Paging},
         fanout,
-        page::{self, Item as _},
+        page::{self, Item as _, Paging},
     },
 };
 use mainstem_broker_mapping::topic;
@@ -66,11 +68,7 @@ pub use self::{
     tracer::{Traced, Tracer},
 };
 use crate::{
-    mqtt_api::{Client, Ended, Selection, Session, Subscription},
-    presence::Reporter,
-    publish::Publisher,
-    rules::Rules,
-    sparkplug::BirthSearchCache,
+    presence::Reporter, publish::Publisher, rules::Rules, sparkplug::BirthSearchCache,
     starts::StartFinder,
 };
 

@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
-use mainstem_broker_core::{Caller, query::common::Error};
+use mainstem_admin_types::{common::Error, mqtt::Presence};
+use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::presence;
 use mainstem_env::BoxFuture;
 
 use super::{MqttAdmin, check_client_id};
-use crate::{limits::APPLY_WAIT, mqtt_api::Presence};
+use crate::limits::APPLY_WAIT;
 
 const MISSING: &str = "this client id has no presence record";
 const BEHIND: &str = "mqtt.presence is behind or unavailable, so this client id may have a record";

@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use mainstem_broker_core::{Caller, query::common::Error};
+use mainstem_admin_types::{
+    common::Error,
+    mqtt::{Message, Properties, Published},
+};
+use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::{MessageProperties, QoS, USER_PROPERTIES_MAX, topic};
 use mainstem_broker_mqtt_base::{
     Publish, PublishError, Rejection, is_reserved_for_presence, limits::STORED_PACKET_BYTES_MAX,
@@ -11,11 +15,7 @@ use mainstem_env::BoxFuture;
 use mainstem_record::TopicId;
 
 use super::{MqttAdmin, STRING_BYTES_MAX, check_topic};
-use crate::{
-    limits::RETRY_PAUSE,
-    mqtt_api::{Message, Properties, Published},
-    publish::Sender,
-};
+use crate::{limits::RETRY_PAUSE, publish::Sender};
 
 /// The longest time that an operator's MQTT publish through the admin API may take, including
 /// retries.

@@ -9,10 +9,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_broker_core::{
-    Caller,
-    query::{common::Error, fanout},
+use mainstem_admin_types::{
+    common::Error,
+    mqtt::{ClientCounts, MOVED_CLIENTS_MAX, MoveClients, NodeClients, RebalanceStep},
 };
+use mainstem_broker_core::{Caller, query::fanout};
 use mainstem_env::BoxFuture;
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::BrokerId;
@@ -22,10 +23,7 @@ use super::{
     AdminParts, MqttAdmin,
     rpc::{Answer, Request},
 };
-use crate::{
-    mqtt_api::{ClientCounts, MOVED_CLIENTS_MAX, MoveClients, NodeClients, RebalanceStep},
-    session::state::SessionEntry,
-};
+use crate::session::state::SessionEntry;
 
 /// The time after the start of a step for which other rebalances are rejected.
 const LEASE: Duration = Duration::from_secs(5);

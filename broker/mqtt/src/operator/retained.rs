@@ -4,13 +4,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstem_admin_types::{
+    common::{Binary, Error, Page, Unreachable},
+    mqtt::{Message, Properties, Published, Retained},
+    name_search::NameSearch,
+};
 use mainstem_broker_core::{
     Caller,
     query::{
-        common::{Binary, Error, Page, Paging, Unreachable},
         fanout::Answers,
-        name_search::NameSearch,
-        page::{self, Collector, EXAMINED_MAX},
+        page::{self, Collector, EXAMINED_MAX, Paging},
     },
 };
 use mainstem_broker_mapping::{MessageProperties, QoS, sparkplug};
@@ -19,12 +22,8 @@ use mainstem_broker_mqtt_retained::RetainedEntry;
 use mainstem_broker_security::{MqttRights, Operation};
 use mainstem_env::BoxFuture;
 
-use super::{AdminParts, MqttAdmin, check_filter, check_topic};
-use crate::{
-    RetainedRecord,
-    limits::RETAINED_SCAN_STEP,
-    mqtt_api::{Message, Properties, Published, Retained},
-};
+use super::{AdminParts, MqttAdmin, check_filter, check_topic, lens::shown_properties};
+use crate::{RetainedRecord, limits::RETAINED_SCAN_STEP};
 
 pub(super) const INCOMPLETE: &str = "some retained messages are not loaded";
 
@@ -39,19 +38,16 @@ pub(super) fn incomplete(parts: &AdminParts, is_complete: bool) -> Vec<Unreachab
     Vec::from_iter((!is_complete).then_some(Unreachable { node, error }))
 }
 
-impl Retained {
-    pub(super) fn of(parts: &AdminParts, entry: &RetainedEntry) -> Self {
-        let time = parts.core.env.timeline();
-        let deadline_ms = entry.message.deadline_ms;
-        Self {
-            topic: entry.topic.to_string(),
-            qos: entry.message.qos as u8,
-            payload_bytes: entry.message.payload.len(),
-            published_at_ms: entry.timestamp.0,
-            expires_at_ms: deadline_ms
-                .map(|deadline_ms| time.due_ms(entry.timestamp.0, deadline_ms)),
-            withheld: parts.is_withheld(entry),
-        }
+pub(super) fn shown_retained(parts: &AdminParts, entry: &RetainedEntry) -> Retained {
+    let time = parts.core.env.timeline();
+    let deadline_ms = entry.message.deadline_ms;
+    Retained {
+        topic: entry.topic.to_string(),
+        qos: entry.message.qos as u8,
+        payload_bytes: entry.message.payload.len(),
+        published_at_ms: entry.timestamp.0,
+        expires_at_ms: deadline_ms.map(|deadline_ms| time.due_ms(entry.timestamp.0, deadline_ms)),
+        withheld: parts.is_withheld(entry),
     }
 }
 
@@ -98,7 +94,7 @@ impl MqttAdmin {
                 };
 
                 let has_room = found.entries.iter().all(|entry| {
-                    collector.examine(&entry.topic, || Some(Retained::of(parts, entry)))
+                    collector.examine(&entry.topic, || Some(shown_retained(parts, entry)))
                 });
                 if !has_room {
                     break;
@@ -145,7 +141,7 @@ impl MqttAdmin {
                 retain: true,
                 properties: Properties {
                     expiry_seconds: message.seconds_left(&parts.core.env.timeline()),
-                    ..message.properties.clone().into()
+                    ..shown_properties(message.properties.clone())
                 },
             })
         })

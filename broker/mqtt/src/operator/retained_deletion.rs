@@ -7,12 +7,10 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use mainstem_admin_types::{common::Error, mqtt::RetainedDeletion};
 use mainstem_broker_core::{
     Caller,
-    query::{
-        common::Error,
-        page::{decode_cursor, encode_cursor},
-    },
+    query::page::{decode_cursor, encode_cursor},
 };
 use mainstem_broker_mapping as mapping;
 use mainstem_broker_mqtt_retained::Position;
@@ -23,7 +21,7 @@ use mainstem_record::{Offset, PartitionId};
 use serde::{Deserialize, Serialize};
 
 use super::{MqttAdmin, check_filter, retained::INCOMPLETE};
-use crate::{limits::RETAINED_SCAN_STEP, mqtt_api::RetainedDeletion};
+use crate::limits::RETAINED_SCAN_STEP;
 
 /// The number of messages that are deleted concurrently.
 const BATCH_MAX: usize = 256;

@@ -3,17 +3,19 @@
 
 use std::sync::Arc;
 
-use mainstem_broker_core::{
-    Caller,
-    query::{
-        common::{Binary, Error, Page, Paging},
-        name_search::NameSearch,
-    },
+use mainstem_admin_types::{
+    common::{Binary, Error, Page},
+    mqtt::{CountedBranch, MessageCount, RetainedValue},
+    name_search::NameSearch,
 };
+use mainstem_broker_core::{Caller, query::page::Paging};
 use mainstem_env::BoxFuture;
 
-use super::{MqttAdmin, check_filter, retained::unreadable, tracer::cut};
-use crate::mqtt_api::{CountedBranch, MessageCount, Retained, RetainedValue};
+use super::{
+    MqttAdmin, check_filter,
+    retained::{shown_retained, unreadable},
+    tracer::cut,
+};
 
 /// The budget of steps through the retained index that one operator's request has for counting
 /// retained messages, beyond the first step of each count. The budget covers the two million
@@ -149,7 +151,7 @@ impl MqttAdmin {
                 .as_ref()
                 .is_none_or(|rules| rules.may_read_stored(caller, message, entry.partition.topic));
             RetainedValue {
-                retained: Retained::of(parts, &entry),
+                retained: shown_retained(parts, &entry),
                 payload: may_read.then(|| Binary::of(cut(&message.payload))),
             }
         }))

@@ -7,10 +7,11 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use futures_util::future::join_all;
-use mainstem_broker_core::{
-    Caller, ErrorCode, Principal,
-    query::common::{Error, Unreachable},
+use mainstem_admin_types::{
+    common::{Error, Unreachable},
+    mqtt::UserRetired,
 };
+use mainstem_broker_core::{Caller, ErrorCode, Principal};
 use mainstem_broker_mapping::User;
 use mainstem_broker_mqtt_base::PublishError;
 use mainstem_broker_security::{AdminError, BanTarget, NewPassword, Security};
@@ -21,7 +22,7 @@ use super::{
     rpc::{Answer, Request},
     sessions::{Scope, SessionAdmin},
 };
-use crate::{incidents::UserKey, mqtt_api::UserRetired, session::state::SessionState};
+use crate::{incidents::UserKey, session::state::SessionState};
 
 const KEPT_USER_WARNING: &str = "below feature level 8, the stored user loses only its password, so \
     that the Denies of its roles stay; remove the user once the level has risen";

@@ -3,10 +3,16 @@
 
 use std::sync::Arc;
 
+use mainstem_admin_types::{
+    common::Error,
+    mqtt::{
+        Client, Device, DeviceRate, LastDisconnect, ListedDevice, ListedTrace, MoveClients,
+        NodeClients, Selection, Session, SharedSubscription, Subscription,
+    },
+};
 use mainstem_broker_core::{
     Core,
     query::{
-        common::Error,
         fanout::{self, Answers, Responder},
         page::{Range, Scan},
     },
@@ -23,10 +29,6 @@ use super::{
     recipients::NodeRecipients,
     tracer::{Cursor, Definition, Recorded},
     trouble::node::{TroubleAnswer, TroubleRequest},
-};
-use crate::mqtt_api::{
-    Client, Device, DeviceRate, LastDisconnect, ListedDevice, ListedTrace, MoveClients,
-    NodeClients, Selection, Session, SharedSubscription, Subscription,
 };
 
 #[derive(Clone, Serialize, Deserialize)]

@@ -3,13 +3,13 @@
 
 use std::{ops::Bound, sync::Arc, time::Duration};
 
+use mainstem_admin_types::mqtt as api;
 use mainstem_broker_core::Core;
 use mainstem_broker_mqtt_base::PublishError;
 use mainstem_env::Timeline;
 
 use crate::{
     delivery::Deliverer,
-    mqtt_api::{self as api},
     rules::Rules,
     session::{
         keeper::Keeper,

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use mainstem_admin_types::mqtt::{Event, Session};
 use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::{replay, sparkplug, topic::ParsedFilter};
 use mainstem_broker_security::{MqttRights, Operation};
 use mainstem_metadata::Image;
 
 use super::{AdminParts, MqttAdmin};
-use crate::mqtt_api::{Event, Session};
 
 /// The text that a trace shows in place of a hidden field.
 const HIDDEN: &str = "(hidden)";

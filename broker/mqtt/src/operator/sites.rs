@@ -3,17 +3,15 @@
 
 use std::{sync::Arc, time::Duration};
 
+use mainstem_admin_types::mqtt::{Site, SiteList, SiteReport, SiteState};
 use mainstem_broker_core::{Caller, gauges::count};
 use mainstem_broker_mapping::User;
 use mainstem_env::{BoxFuture, Timeline, metric};
 use mainstem_metadata::FeatureLevel;
 
 use super::MqttAdmin;
-use crate::{
-    mqtt_api::{Site, SiteList, SiteReport, SiteState},
-    session::{
-        records::site::SiteRecord, site_reports::SITES_MAX, store::owners::SessionsPartition,
-    },
+use crate::session::{
+    records::site::SiteRecord, site_reports::SITES_MAX, store::owners::SessionsPartition,
 };
 
 /// The pause between two counts for the gauge.

@@ -6,12 +6,13 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
+use mainstem_admin_types::{
+    common::{Error, Page},
+    mqtt::{Event, TRACE_SECONDS_MAX, Trace, TraceList, TracePage},
+};
 use mainstem_broker_core::{
     Caller,
-    query::{
-        common::{Error, Page},
-        page::{decode_cursor, encode_cursor},
-    },
+    query::page::{decode_cursor, encode_cursor},
 };
 use mainstem_broker_mapping::{presence, topic};
 use mainstem_broker_mqtt_base::is_readable;
@@ -24,7 +25,6 @@ use super::{
     tracer::{Cursor, Definition},
     trouble::node::trace_withheld,
 };
-use crate::mqtt_api::{Event, TRACE_SECONDS_MAX, Trace, TraceList, TracePage};
 
 const UNKNOWN: &str = "no such trace: it was stopped, or its events are no longer kept";
 

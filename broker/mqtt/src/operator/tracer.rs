@@ -14,16 +14,15 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker_core::{
-    Core,
-    query::common::{Binary, Error},
+use mainstem_admin_types::{
+    common::{Binary, Error},
+    mqtt::{Event, EventKind, ListedTrace, TracedMessage},
 };
+use mainstem_broker_core::Core;
 use mainstem_env::Env;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-
-use crate::mqtt_api::{Event, EventKind, ListedTrace, TracedMessage};
 
 /// The maximum number of client packet traces that a node keeps at a time.
 const TRACES_MAX: usize = 16;

@@ -3,21 +3,21 @@
 
 use std::sync::Arc;
 
+use mainstem_admin_types::{
+    common::{Error, Page},
+    mqtt::Branch,
+};
 use mainstem_broker_core::{
     Caller,
-    query::{
-        common::{Error, Page, Paging},
-        page::{PAGE_BYTES_MAX, encode_cursor},
-    },
+    query::page::{PAGE_BYTES_MAX, Paging, encode_cursor},
 };
 use mainstem_env::BoxFuture;
 
 use super::{
     MqttAdmin, check_topic,
-    retained::{incomplete, unreadable},
+    retained::{incomplete, shown_retained, unreadable},
     sight::VisibleTopics,
 };
-use crate::mqtt_api::{Branch, Retained};
 
 /// The number of seeks in the retained index that one page of the topic tree may always use. A
 /// large page may use more. Each seek examines a bounded number of expired or hidden topics.
@@ -110,7 +110,7 @@ impl MqttAdmin {
             retained: own
                 .entries
                 .first()
-                .map(|entry| Retained::of(&self.0, entry)),
+                .map(|entry| shown_retained(&self.0, entry)),
         };
 
         if name.len() == topic.len() {

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use mainstem_admin_types::mqtt::{Removal, UserRemoved};
 use mainstem_broker_core::{Caller, ErrorCode, Principal};
 use mainstem_broker_mapping::{User, UserId};
 use mainstem_broker_mqtt_base::PublishError;
@@ -10,7 +11,6 @@ use mainstem_broker_security::{AdminError, Users};
 use mainstem_env::BoxFuture;
 
 use super::MqttAdmin;
-use crate::mqtt_api::{Removal, UserRemoved};
 
 /// The longest time that the response to a user's removal waits for the count of the user's
 /// retained messages that are now withheld.

@@ -7,10 +7,10 @@
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
+use mainstem_admin_types::mqtt::{Presence, PresenceEvent};
 use mainstem_record::Member;
 
 use super::records::{ConnectionId, Event};
-use crate::mqtt_api::{Presence, PresenceEvent};
 
 /// The disconnect reason of a connection whose node has not reported the end.
 const NODE_LOST: &str = "node_lost";

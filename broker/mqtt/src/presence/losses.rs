@@ -1,24 +1,20 @@
 //! Copies the losses in `mqtt.presence` to the incidents of the partition's leader. The list of lost
 //! devices thereby survives a restart, and includes the devices of a failed node.
 
+use mainstem_admin_types::mqtt::{ConnectionEnd, Presence};
 use mainstem_broker_security::BanTarget;
 
 use super::{Reporter, ledger::own_reason};
-use crate::{
-    incidents::{UserKey, is_loss},
-    mqtt_api::{ConnectionEnd, Presence},
-};
+use crate::incidents::{UserKey, is_loss};
 
-impl Presence {
-    /// Returns the disconnect that the record reports, or `None` for a `connected` record.
-    fn connection_end(&self) -> Option<ConnectionEnd> {
-        Some(ConnectionEnd {
-            at_ms: self.ts,
-            node: self.node,
-            reason: own_reason(self.reason.as_deref()?).to_owned(),
-            host: Some(self.ipaddress),
-        })
-    }
+/// Returns the disconnect that the record reports, or `None` for a `connected` record.
+fn connection_end(record: &Presence) -> Option<ConnectionEnd> {
+    Some(ConnectionEnd {
+        at_ms: record.ts,
+        node: record.node,
+        reason: own_reason(record.reason.as_deref()?).to_owned(),
+        host: Some(record.ipaddress),
+    })
 }
 
 impl Reporter {
@@ -28,9 +24,7 @@ impl Reporter {
         let user = record.username.clone().map(BanTarget::User);
         let image = self.core.image();
         let is_retired = user.is_some_and(|user| image.security.bans.get(&user) == Some(&None));
-        record
-            .connection_end()
-            .filter(|end| !is_retired || !is_loss(&end.reason))
+        connection_end(record).filter(|end| !is_retired || !is_loss(&end.reason))
     }
 
     /// Applies a record of `mqtt.presence` to this node's table of losses.

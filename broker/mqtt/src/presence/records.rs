@@ -9,14 +9,13 @@
 //! All events of a partition have the same key, so compaction removes the events that are copied.
 
 use bytes::Bytes;
+use mainstem_admin_types::mqtt::{Presence, PresenceEvent};
 use mainstem_broker_core::{
     codec::{Reader, Writer},
     coordinator::KeyValue,
 };
 use mainstem_record::{BrokerId, Incarnation, Member, Offset, TopicId};
 use uuid::Uuid;
-
-use crate::mqtt_api::{Presence, PresenceEvent};
 
 /// The record key that all presence events in `__mqtt_sessions` share.
 pub(crate) const EVENT: &[u8] = &[12];
@@ -144,55 +143,5 @@ impl CopyStamp {
             next: reader.offset()?,
             id: ConnectionId::read(&mut reader)?,
         })
-    }
-}
-
-// === impl Presence ===
-
-impl Presence {
-    pub(super) fn to_json(&self) -> Vec<u8> {
-        // Serializing strings, numbers and booleans cannot fail.
-        serde_json::to_vec(self).unwrap_or_default()
-    }
-
-    /// Whether a record's JSON reports a connect. The JSON begins with the event.
-    pub(super) fn is_connected(value: &[u8]) -> bool {
-        value.starts_with(b"{\"event\":\"connected\"")
-    }
-
-    pub(crate) fn from_json(json: &[u8]) -> Option<Self> {
-        serde_json::from_slice(json).ok()
-    }
-
-    /// Turns a `connected` presence record into a `disconnected` one with this reason and time. A
-    /// record that already has an end keeps the first reason.
-    pub(crate) fn end(&mut self, reason: &str, at_ms: i64) {
-        if self.event == PresenceEvent::Connected {
-            self.event = PresenceEvent::Disconnected;
-            self.ts = at_ms.max(self.connected_at);
-            (self.disconnected_at, self.reason) = (Some(self.ts), Some(reason.to_owned()));
-        }
-    }
-
-    /// The `connected` record of the same connection.
-    pub(super) fn beginning(&self) -> Self {
-        Self {
-            event: PresenceEvent::Connected,
-            ts: self.connected_at,
-            disconnected_at: None,
-            reason: None,
-            ..self.clone()
-        }
-    }
-
-    /// Returns the record without the fields that only `connected` has.
-    pub(super) fn ending(self) -> Self {
-        Self {
-            keepalive: None,
-            clean_start: None,
-            expiry_interval: None,
-            session_present: None,
-            ..self
-        }
     }
 }

@@ -1,13 +1,11 @@
 //! Names the ACLs in a client's trace as the reason why messages are not sent.
 
+use mainstem_admin_types::mqtt::{EventKind, GrantedSubscription};
 use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::Message;
 
 use super::Rules;
-use crate::{
-    Traced,
-    mqtt_api::{EventKind, GrantedSubscription},
-};
+use crate::Traced;
 
 impl Rules {
     /// Traces a subscription from which the ACLs withhold topics.

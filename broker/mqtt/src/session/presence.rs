@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use mainstem_admin_types::mqtt::{Presence, PresenceEvent};
 use mainstem_broker_core::{
     Core,
     routing::{
@@ -23,7 +24,6 @@ use super::{
 };
 use crate::{
     limits::RETRY_PAUSE,
-    mqtt_api::{Presence, PresenceEvent},
     presence::records::{ConnectionId, Event},
 };
 

@@ -14,13 +14,14 @@ use std::{
     time::Duration,
 };
 
+use mainstem_admin_types::security::Denial;
 use mainstem_broker_core::{BrokerError, Caller, Core, Protocol, core::SecurityError};
 use mainstem_env::{Env, OpenMode, metric};
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec};
 use tokio::sync::Notify;
 
-pub use self::{events::rfc3339, recent::Denial};
+pub use self::events::rfc3339;
 use self::{
     events::{Event, Kind, PendingEvents},
     recent::RecentDenials,

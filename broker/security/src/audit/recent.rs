@@ -2,35 +2,13 @@
 
 use std::collections::VecDeque;
 
+use mainstem_admin_types::security::Denial;
 use mainstem_broker_core::Caller;
-use serde::{Deserialize, Serialize};
 
 use super::events::bounded;
 
 /// The number of distinct denials that are kept.
 const DENIALS_MAX: usize = 100;
-
-/// An operation that the ACLs have denied, with a count of repeats.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Denial {
-    /// The time of the last repeat, in milliseconds since the Unix epoch.
-    pub time_ms: i64,
-    /// The node that decided.
-    pub node: i32,
-    pub principal: String,
-    /// The client's IP address.
-    pub host: String,
-    /// Empty if the client had no id.
-    pub client_id: String,
-    /// `kafka`, `mqtt` or `admin`.
-    pub protocol: String,
-    /// The operation's name, as in the audit log.
-    pub operation: String,
-    /// The resource as in the audit log, such as `topic orders` or `mqtt:sensors/a`.
-    pub resource: String,
-    /// The number of times that the operation was denied.
-    pub count: u64,
-}
 
 /// The last denials, newest first and with repeats folded.
 pub(super) struct RecentDenials {

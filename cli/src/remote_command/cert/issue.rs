@@ -8,7 +8,7 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Args;
 use hyper::StatusCode;
-use mainstem_admin_api::certificates::Checked;
+use mainstem_admin_types::certificates::Checked;
 use mainstem_broker::security::USER_NAME_BYTES_MAX;
 use mainstem_env::Env;
 use mainstem_process::settings::path;

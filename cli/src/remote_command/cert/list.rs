@@ -4,7 +4,8 @@ use std::{path::Path, process::ExitCode};
 
 use clap::Args;
 use hyper::StatusCode;
-use mainstem_admin_api::certificates::{AtNode, Certificates, RevokedName};
+use mainstem_admin_api::certificates::{AtNode, Certificates};
+use mainstem_admin_types::certificates::RevokedName;
 use mainstem_env::Env;
 use mainstem_net::{CertificateSummary, RejectedCertificate};
 use mainstem_process::escape;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Args;
 use hyper::StatusCode;
-use mainstem_admin_api::revocations::{
+use mainstem_admin_types::certificates::{
     CertificateRecorded, CertificatesRevoked, RecordCertificate, RevokeCertificates,
 };
 use mainstem_process::escape;

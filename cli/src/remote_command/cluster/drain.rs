@@ -3,11 +3,10 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
-use mainstem_admin_api::{
-    cluster::{Drain, NodeQuery, Remove},
+use mainstem_admin_types::{
+    cluster::{Drain, DrainState, DrainStatus, NodeQuery, Remove},
     warnings::PlannedChange,
 };
-use mainstem_broker::{DrainState, DrainStatus};
 
 use crate::remote_command::{
     CommandError,

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use mainstem_broker::operator_api::{Elect, Elected};
+use mainstem_admin_types::operator::{Elect, Elected};
 
 use crate::remote_command::{CommandError, client::Client, options::ConnectionOptions, output};
 

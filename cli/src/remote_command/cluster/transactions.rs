@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use mainstem_broker::operator_api::OpenTransaction;
+use mainstem_admin_types::operator::OpenTransaction;
 use mainstem_process::escape;
 use serde_json::json;
 

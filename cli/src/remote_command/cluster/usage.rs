@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use mainstem_broker::operator_api::{NodeSample, NodeUsage, Reports};
+use mainstem_admin_types::operator::{NodeSample, NodeUsage, Reports};
 use mainstem_process::escape;
 use serde::{Serialize, de::DeserializeOwned};
 

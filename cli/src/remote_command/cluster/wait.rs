@@ -3,7 +3,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
-use mainstem_broker::operator_api::{Partition, Topic};
+use mainstem_admin_types::operator::{Partition, Topic};
 use mainstem_env::Env;
 use mainstem_process::escape;
 use serde::Deserialize;

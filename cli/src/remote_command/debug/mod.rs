@@ -11,8 +11,10 @@ use std::{
 };
 
 use clap::Subcommand;
-use mainstem_admin_api::debug::{Content, File, ReadFile};
-use mainstem_broker::mqtt_api::Unreachable;
+use mainstem_admin_types::{
+    common::Unreachable,
+    debug::{Content, File, ReadFile},
+};
 use mainstem_env::Env;
 use mainstem_process::escape;
 use serde::{Deserialize, Serialize};

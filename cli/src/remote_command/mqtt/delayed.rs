@@ -3,8 +3,13 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use mainstem_admin_api::mqtt::{delayed::CancelDelayed, requests::RetainedQuery};
-use mainstem_broker::mqtt_api::{Cancelled, Delayed, PAGE_ITEMS_MAX, Page};
+use mainstem_admin_types::{
+    common::{PAGE_ITEMS_MAX, Page},
+    mqtt::{
+        Cancelled, Delayed,
+        requests::{CancelDelayed, RetainedQuery},
+    },
+};
 use mainstem_process::escape;
 
 use crate::remote_command::{

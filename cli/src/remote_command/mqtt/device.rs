@@ -3,8 +3,10 @@
 use std::process::ExitCode;
 
 use hyper::StatusCode;
-use mainstem_admin_api::mqtt::device::{Described, Rights};
-use mainstem_broker::mqtt_api::{Backlog, Counters, DeviceState, Diagnosis};
+use mainstem_admin_types::mqtt::{
+    Backlog, Counters, DeviceState, Diagnosis,
+    device::{Described, Rights},
+};
 use mainstem_process::escape;
 use serde_json::json;
 

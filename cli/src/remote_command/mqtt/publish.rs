@@ -3,8 +3,13 @@
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
 use clap::Args;
-use mainstem_admin_api::mqtt::payloads::{NewMessage, NewPayload};
-use mainstem_broker::mqtt_api::{Binary, Properties, PublishReport, Recipients};
+use mainstem_admin_types::{
+    common::Binary,
+    mqtt::{
+        Properties, PublishReport, Recipients,
+        payloads::{NewMessage, NewPayload},
+    },
+};
 use mainstem_process::{escape, settings::path};
 
 use crate::remote_command::{

@@ -7,11 +7,11 @@ use std::{
 
 use clap::{Args, Subcommand};
 use hyper::StatusCode;
-use mainstem_admin_api::mqtt::{
+use mainstem_admin_types::mqtt::{
+    Message, Retained, RetainedDeletion,
     payloads::WithDecoded,
     requests::{DeleteMatching, OfTopic},
 };
-use mainstem_broker::mqtt_api::{Message, Retained, RetainedDeletion};
 use mainstem_process::escape;
 use serde_json::json;
 

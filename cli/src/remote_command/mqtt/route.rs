@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use mainstem_admin_api::{
+use mainstem_admin_types::{
     mqtt::routes::{AddRoute, MqttRoute, RemoveRoute, TestQuery, Tested},
     warnings::PlannedChange,
 };

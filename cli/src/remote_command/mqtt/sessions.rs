@@ -4,13 +4,13 @@ use std::{process::ExitCode, time::Duration};
 
 use clap::{Args, Subcommand};
 use hyper::StatusCode;
-use mainstem_admin_api::mqtt::{
-    device::Described,
-    requests::{DevicesQuery, OfClient, SessionsQuery, SubscriptionsQuery},
-};
-use mainstem_broker::{
-    mqtt_api as api,
-    mqtt_api::{Ended, ListedDevice, Page, Session, Subscription},
+use mainstem_admin_types::{
+    common::Page,
+    mqtt::{
+        self as api, Ended, ListedDevice, Session, Subscription,
+        device::Described,
+        requests::{DevicesQuery, OfClient, SessionsQuery, SubscriptionsQuery},
+    },
 };
 use mainstem_process::escape;
 

@@ -1,6 +1,6 @@
 //! The shared subscriptions in `mainstem mqtt subscriptions --shared` and `mainstem mqtt device`.
 
-use mainstem_broker::mqtt_api::SharedSubscription;
+use mainstem_admin_types::mqtt::SharedSubscription;
 use mainstem_process::escape;
 
 use crate::remote_command::{lag_time, listing::number, output};

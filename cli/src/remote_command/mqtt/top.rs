@@ -3,7 +3,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
-use mainstem_broker::mqtt_api::{DeviceRate, MqttTopicRate, Ranking};
+use mainstem_admin_types::mqtt::{DeviceRate, MqttTopicRate, Ranking};
 use mainstem_process::escape;
 use serde::Serialize;
 use serde_json::json;

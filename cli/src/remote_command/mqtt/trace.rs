@@ -8,9 +8,9 @@ use std::{
 };
 
 use clap::Args;
-use mainstem_admin_api::mqtt::requests::{EventsQuery, OfTrace, StartTrace};
-use mainstem_broker::mqtt_api::{
+use mainstem_admin_types::mqtt::{
     Event, EventKind, TRACE_SECONDS_DEFAULT, TRACE_SECONDS_MAX, Trace, TraceList, TracePage,
+    requests::{EventsQuery, OfTrace, StartTrace},
 };
 use mainstem_env::Env;
 use mainstem_process::escape;

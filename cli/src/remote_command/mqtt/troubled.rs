@@ -3,7 +3,7 @@
 use std::{cell::Cell, num::NonZeroU32, process::ExitCode, time::Duration};
 
 use clap::Args;
-use mainstem_broker::mqtt_api::{DeviceState, TroubleSummary, TroubledDevice, TroubledPage};
+use mainstem_admin_types::mqtt::{DeviceState, TroubleSummary, TroubledDevice, TroubledPage};
 use mainstem_process::escape;
 use serde_json::json;
 

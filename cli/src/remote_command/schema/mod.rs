@@ -6,10 +6,10 @@ mod source;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use mainstem_broker::operator_api::{
-    CHECKED_RECORDS_MAX, CheckSchema, OnInvalid, SchemaChecked, SchemaFormat, SchemaInfo,
-    SchemaVersion, SetSchema,
+use mainstem_admin_types::operator::{
+    CHECKED_RECORDS_MAX, CheckSchema, SchemaChecked, SchemaInfo, SetSchema,
 };
+use mainstem_metadata::schemas::{OnInvalid, SchemaFormat, SchemaVersion};
 use mainstem_process::escape;
 use serde_json::json;
 

@@ -3,7 +3,8 @@
 use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
-use mainstem_broker::operator_api::{SchemaFile, SchemaSource};
+use mainstem_admin_types::operator::SchemaSource;
+use mainstem_metadata::schemas::SchemaFile;
 use mainstem_payload::{
     FILES_MAX, Format, SOURCE_BYTES_MAX, Source, SourceFile, imports, is_built_in,
 };

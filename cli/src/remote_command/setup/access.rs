@@ -6,10 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use mainstem_admin_api::{
-    api::{Rule, Rules},
-    slips,
-};
+use mainstem_admin_api::slips;
+use mainstem_admin_types::security::{Rule, Rules};
 use mainstem_broker::security::{
     Acl, Authorizer, FILTER_PREFIX, PatternType, Permission, ResourceType,
 };

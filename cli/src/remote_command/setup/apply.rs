@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mainstem_admin_api::api::RulesAdded;
+use mainstem_admin_types::security::RulesAdded;
 use serde_json::{Value, json};
 
 use super::{

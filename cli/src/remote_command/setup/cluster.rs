@@ -3,14 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
-use mainstem_admin_api::{
-    api::{Ban, BanKind, EntityQuotas, Rule, User},
+use mainstem_admin_types::{
     mqtt::routes::MqttRoute,
+    operator::{SchemaInfo, StoredSetup},
+    security::{Ban, BanKind, EntityQuotas, Rule, User},
 };
-use mainstem_broker::{
-    operator_api::{SchemaInfo, StoredSetup},
-    security::{Acl, Permission, QuotaEntity},
-};
+use mainstem_broker::security::{Acl, Permission, QuotaEntity};
 use mainstem_config::MqttConfig;
 use mainstem_metadata::mqtt_routes::RoutePattern;
 use serde_json::json;

@@ -2,17 +2,17 @@
 
 use std::{collections::BTreeMap, process::ExitCode};
 
-use mainstem_broker::{
-    operator_api::{
-        OnInvalid, SchemaFile, SchemaFormat, SchemaInfo, StoredLink, StoredTopic, config_loss,
-    },
-    security::{
-        Acl, EntityName, FILTER_PREFIX, METRICS_NAME, Operation, PatternType, Permission,
-        QuotaEntity, ResourceType,
-    },
+use mainstem_admin_operator::config_loss;
+use mainstem_admin_types::operator::{SchemaInfo, StoredLink, StoredTopic};
+use mainstem_broker::security::{
+    Acl, EntityName, FILTER_PREFIX, METRICS_NAME, Operation, PatternType, Permission, QuotaEntity,
+    ResourceType,
 };
 use mainstem_links::LinkSpec;
-use mainstem_metadata::{ConfigLayers, TopicOrigin};
+use mainstem_metadata::{
+    ConfigLayers, TopicOrigin,
+    schemas::{OnInvalid, SchemaFile, SchemaFormat},
+};
 use mainstem_process::escape;
 use serde::Serialize;
 use serde_json::json;
@@ -457,7 +457,7 @@ pub(super) fn run(options: &ConnectionOptions) -> Result<ExitCode, CommandError>
 
 #[cfg(test)]
 mod tests {
-    use mainstem_broker::operator_api::NodeDefaults;
+    use mainstem_admin_types::operator::NodeDefaults;
 
     use super::*;
 

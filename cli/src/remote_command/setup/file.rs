@@ -7,10 +7,13 @@ use std::{
 };
 
 use clap::{FromArgMatches as _, Subcommand as _};
-use mainstem_admin_api::{api, links::AddLink};
+use mainstem_admin_types::{
+    links::AddLink,
+    operator::{DeclareSchema, SchemaSource},
+    security as api,
+};
 use mainstem_broker::{
     is_legal_topic_name,
-    operator_api::{DeclareSchema, OnInvalid, SchemaFile, SchemaSource},
     security::{
         Acl, Authorizer, CLUSTER_NAME, EntityName, FILTER_PREFIX, METRICS_NAME, PatternType,
         Permission, PlannedUser, QuotaChange, QuotaEntity, QuotaKey, Quotas, ResourceType,
@@ -18,7 +21,9 @@ use mainstem_broker::{
 };
 use mainstem_config::SecurityConfig;
 use mainstem_metadata::{
-    apply::PARTITIONS_PER_TOPIC_MAX, mqtt_routes::RoutePattern, schemas::VERSIONS_MAX,
+    apply::PARTITIONS_PER_TOPIC_MAX,
+    mqtt_routes::RoutePattern,
+    schemas::{OnInvalid, SchemaFile, VERSIONS_MAX},
 };
 use mainstem_payload::{Format, Schema, Source, SourceFile};
 

@@ -8,8 +8,9 @@
 use std::{collections::BTreeMap, fmt::Display, path::PathBuf};
 
 use clap::ValueEnum;
-use mainstem_admin_api::{api::Entity, warnings::filters};
-use mainstem_broker::{operator_api::SchemaDeclared, security::EntityName};
+use mainstem_admin_api::warnings::filters;
+use mainstem_admin_types::{operator::SchemaDeclared, security::Entity};
+use mainstem_broker::security::EntityName;
 use mainstem_links::{LinkSpec, check_loops};
 use serde::Serialize;
 use serde_json::{Map, Value, json};

@@ -1,7 +1,9 @@
 use std::{collections::BTreeMap, path::Path};
 
-use mainstem_admin_api::api::User;
-use mainstem_broker::operator_api::{NodeDefaults, StoredLink, StoredTopic};
+use mainstem_admin_types::{
+    operator::{NodeDefaults, StoredLink, StoredTopic},
+    security::User,
+};
 use mainstem_metadata::{ConfigLayers, TopicOrigin};
 
 use super::{

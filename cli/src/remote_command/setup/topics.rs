@@ -5,14 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use mainstem_broker::operator_api::{
-    DeclareTopic, NewTopic, NodeDefaults, OnInvalid, StoredTopic, config_loss,
-};
+use mainstem_admin_operator::config_loss;
+use mainstem_admin_types::operator::{DeclareTopic, NewTopic, NodeDefaults, StoredTopic};
 use mainstem_config::{
     MqttAccess, MqttRetained, TopicConfig, topic_key, topic_key_of_synonym, topic_keys,
 };
 use mainstem_metadata::{
-    ConfigLayers, FeatureLevel, MIN_INSYNC_CONFIG, TopicOrigin, schemas::DEAD_LETTER_SUFFIX,
+    ConfigLayers, FeatureLevel, MIN_INSYNC_CONFIG, TopicOrigin,
+    schemas::{DEAD_LETTER_SUFFIX, OnInvalid},
 };
 use serde_json::json;
 

@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem_admin_api::{
-    api::RulesAdded,
     user_import::{naming, unmatched_names_and_roles},
     warnings::acls::{
         closed_topics, denied_role, doubts, filter_of, unused_role, user_of, withheld_metrics,
     },
 };
+use mainstem_admin_types::security::RulesAdded;
 use mainstem_broker::{
     filter_overlaps,
     security::{Acl, Permission, fills_placeholder},

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mainstem_admin_api::rows::Row;
-use mainstem_broker::mqtt_api::Binary;
+use mainstem_admin_types::{common::Binary, rows::Row};
 use mainstem_process::escape;
 
 use crate::remote_command::output;

@@ -1,6 +1,7 @@
 //! The `--where` flags of a search: one condition for the node, and its findings over all pages.
 
-use mainstem_broker::operator_api::{Condition, ConditionReport};
+use mainstem_admin_operator::Condition;
+use mainstem_admin_types::operator::ConditionReport;
 use mainstem_process::escape;
 
 use crate::remote_command::{CommandError, output};

@@ -1,7 +1,6 @@
 //! Formats the records that a search has found, one line for each.
 
-use mainstem_admin_api::rows::Row;
-use mainstem_broker::mqtt_api::Binary;
+use mainstem_admin_types::{common::Binary, rows::Row};
 use mainstem_process::escape;
 
 use super::columns::{COLUMNS, FieldColumns, GUESSED};

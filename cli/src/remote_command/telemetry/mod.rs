@@ -11,7 +11,7 @@ mod tree;
 use std::ops::ControlFlow;
 
 use clap::Args;
-use mainstem_broker::operator_api::{Origin, SearchPage, Summary};
+use mainstem_admin_types::operator::{Origin, SearchPage, Summary};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::ControlFlow, process::ExitCode};
 
 use clap::Args;
-use mainstem_broker::operator_api::{Figure, Numbers, Summary};
+use mainstem_admin_types::operator::{Figure, Numbers, Summary};
 use serde::Serialize;
 use serde_json::{Value, json};
 

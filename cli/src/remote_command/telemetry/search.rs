@@ -3,11 +3,11 @@
 use std::{collections::BTreeSet, io::Write, ops::ControlFlow, process::ExitCode};
 
 use clap::Args;
-use mainstem_admin_api::{
-    all_fields::{ALL_FIELDS_MAX, FlatRecord},
-    rows::{Row, RowPage},
+use mainstem_admin_api::all_fields::ALL_FIELDS_MAX;
+use mainstem_admin_types::{
+    operator::{Parts, SearchPage},
+    rows::{FlatRecord, Row, RowPage},
 };
-use mainstem_broker::operator_api::{Parts, SearchPage};
 use serde_json::{Value, json};
 
 use super::{

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::ControlFlow, process::ExitCode};
 
 use clap::Args;
-use mainstem_broker::operator_api::Summary;
+use mainstem_admin_types::operator::Summary;
 use mainstem_process::escape;
 use serde_json::{Value, json};
 

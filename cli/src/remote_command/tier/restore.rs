@@ -3,8 +3,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
-use mainstem_admin_api::tier::StartRestore;
-use mainstem_broker::{RestoreStatus, TopicOutcome};
+use mainstem_admin_types::tier::{RestoreStatus, StartRestore, TopicOutcome};
 use mainstem_process::escape;
 
 use crate::remote_command::{

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use mainstem_broker::TierStatus;
+use mainstem_admin_types::tier::TierStatus;
 use mainstem_process::escape;
 
 use crate::remote_command::{CommandError, client::Client, options::ConnectionOptions, output};

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, process::ExitCode};
 
 use clap::Args;
-use mainstem_broker::operator_api::{
+use mainstem_admin_types::operator::{
     AlterTopic, DeleteRecords, Destination, GrowTopic, Move, Origin, Reassign, Reassigned,
     RecordsDeleted,
 };

@@ -8,8 +8,10 @@ use std::{
 
 use clap::Args;
 use hyper::StatusCode;
-use mainstem_admin_api::rows::{Row, RowPage};
-use mainstem_broker::operator_api::{Origin, RecordPage, SearchPage, Unavailable};
+use mainstem_admin_types::{
+    operator::{Origin, RecordPage, SearchPage, Unavailable},
+    rows::{Row, RowPage},
+};
 use mainstem_env::Env;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ffi::OsString, process::ExitCode};
 
 use clap::Args;
 use hyper::StatusCode;
-use mainstem_broker::operator_api::{NewTopic, TopicDetails};
+use mainstem_admin_types::operator::{NewTopic, TopicDetails};
 use mainstem_process::escape;
 use serde::Serialize;
 

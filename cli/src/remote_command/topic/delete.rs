@@ -3,8 +3,10 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use mainstem_admin_api::warnings::PlannedChange;
-use mainstem_broker::operator_api::{Topic, TopicDetails};
+use mainstem_admin_types::{
+    operator::{Topic, TopicDetails},
+    warnings::PlannedChange,
+};
 use mainstem_process::escape;
 use serde_json::{Value, json};
 

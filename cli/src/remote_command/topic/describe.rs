@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use mainstem_broker::{
-    mqtt_api::Unreachable,
-    operator_api::{
+use mainstem_admin_types::{
+    common::Unreachable,
+    operator::{
         Config, Partition, Rates, Replica, Segment, SegmentState, TopicDetails, TopicRates,
     },
 };

@@ -3,10 +3,10 @@
 use std::ffi::OsString;
 
 use clap::Args;
-use mainstem_admin_api::rows::Row;
-use mainstem_broker::{
-    mqtt_api::Binary,
-    operator_api::{Excerpt, Parts, Record},
+use mainstem_admin_types::{
+    common::Binary,
+    operator::{Excerpt, Parts, Record},
+    rows::Row,
 };
 use mainstem_process::escape;
 

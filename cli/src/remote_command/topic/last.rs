@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mainstem_broker::operator_api::{Origin, RecordPage};
+use mainstem_admin_types::operator::{Origin, RecordPage};
 use mainstem_env::Env;
 use serde_json::{Value, json};
 

@@ -12,7 +12,7 @@ mod produce;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use mainstem_broker::operator_api::Topic;
+use mainstem_admin_types::operator::Topic;
 use mainstem_process::escape;
 use serde_json::json;
 

@@ -9,11 +9,11 @@ use std::{
 };
 
 use clap::{Args, builder::NonEmptyStringValueParser};
-use mainstem_broker::{
-    STORED_PACKET_BYTES_MAX,
-    mqtt_api::Binary,
-    operator_api::{NewRecord, PRODUCE_RECORDS_MAX, Position, Produce, Produced},
+use mainstem_admin_types::{
+    common::Binary,
+    operator::{NewRecord, PRODUCE_RECORDS_MAX, Position, Produce, Produced},
 };
+use mainstem_broker::STORED_PACKET_BYTES_MAX;
 use mainstem_process::{escape, settings::path};
 use serde::Serialize;
 

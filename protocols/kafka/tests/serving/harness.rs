@@ -16,7 +16,7 @@ use kafka_protocol::{
 use mainstem::NodeDeps;
 use mainstem_broker::KAFKA_LISTENER;
 use mainstem_env::{Env, MemFs};
-use mainstem_kafka::{KafkaDeps, KafkaProtocol};
+use mainstem_kafka::KafkaServer;
 use mainstem_metadata::Metadata;
 use mainstem_net::Connection;
 use mainstem_peers::Peers;
@@ -31,7 +31,7 @@ const PIPE_BYTES: usize = 1 << 20;
 
 /// A node, of a cluster of one if nothing else is said.
 pub(crate) struct Node {
-    pub(crate) protocol: KafkaProtocol,
+    pub(crate) protocol: KafkaServer,
     pub(crate) metadata: Metadata,
     pub(crate) peers: Option<Peers>,
     pub(crate) registry: prometheus::Registry,
@@ -75,12 +75,13 @@ impl Node {
             ..deps
         });
         let node = node.await.expect("node");
-        let protocol = KafkaProtocol::new(KafkaDeps {
-            env: node.env.clone(),
-            config: node.config.clone(),
-            broker: node.broker.clone().expect("broker"),
-            registry: node.registry.clone(),
-        });
+        let broker = node.broker.as_ref().expect("broker").kafka().clone();
+        let protocol = KafkaServer::new(
+            node.env.clone(),
+            node.config.clone(),
+            broker,
+            &node.registry,
+        );
         Self {
             protocol: protocol.expect("protocol"),
             peers: node.peers().cloned(),

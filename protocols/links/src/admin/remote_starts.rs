@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_admin_types::common::Error;
 use mainstem_broker::LinkNode;
-use mainstem_broker_core::query::common::Error;
 use mainstem_metadata::links::{Link, RemoteStart};
 
 use super::{Answer, Links, PROBE_WAIT, Request};

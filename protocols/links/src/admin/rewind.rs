@@ -1,7 +1,10 @@
 //! The operator's command that makes an MQTT link send its records again, and its warnings.
 
+use mainstem_admin_types::{
+    common::Error,
+    links::{ResendCounts, Rewound},
+};
 use mainstem_broker::{Caller, FeatureLevel};
-use mainstem_broker_core::query::common::Error;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::links::Link;
 use mainstem_record::TimestampMs;
@@ -9,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Answer, Links, ORDER_WAIT, Request, link_of};
 use crate::{
-    api::{ResendCounts, Rewound},
     metrics::Skip,
     rewind,
     spec::{self, Kind},

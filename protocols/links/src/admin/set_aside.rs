@@ -1,12 +1,12 @@
 //! The operator's commands that retry or skip the messages that a link has set aside.
 
+use mainstem_admin_types::{common::Error, links::LinkInfo};
 use mainstem_broker::{Caller, FeatureLevel};
-use mainstem_broker_core::query::common::Error;
 use mainstem_env::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::{Answer, Links, ORDER_WAIT, Request, link_of};
-use crate::{api::LinkInfo, supervisor::Supervisor};
+use crate::supervisor::Supervisor;
 
 #[derive(Clone, Serialize, Deserialize)]
 enum Action {

@@ -6,13 +6,16 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use mainstem_broker::mqtt_api::{
-    SITE_REPORT_BYTES_MAX, SITE_REPORT_INTERVAL, SITE_REPORT_TOPIC, SiteHealth, SiteLinkState,
-    SiteReport, SiteSetAside, SiteState,
+use mainstem_admin_types::{
+    links::State,
+    mqtt::{
+        SITE_REPORT_BYTES_MAX, SITE_REPORT_INTERVAL, SITE_REPORT_TOPIC, SiteHealth, SiteLinkState,
+        SiteReport, SiteSetAside, SiteState,
+    },
 };
 use mainstem_mqtt::codec::{Peer, PublishOut, QoS};
 
-use crate::{api::State, running::Running};
+use crate::running::Running;
 
 /// The interval at which the link looks for a change of its state, which it reports at once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -125,7 +128,7 @@ fn health_of(link: &Running) -> (SiteHealth, Vec<String>) {
     }
 
     let mut faults = node.faults();
-    faults.extend(link.broker.backup_fault());
+    faults.extend((link.backup_fault)());
     if faults.is_empty() {
         (SiteHealth::Healthy, faults)
     } else {

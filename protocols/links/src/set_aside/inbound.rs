@@ -11,6 +11,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
+use mainstem_admin_types::links::SetAsideTopic;
 use mainstem_broker::{FeatureLevel, LinkNode};
 use mainstem_metadata::links::Link;
 use mainstem_record::Offset;
@@ -25,7 +26,6 @@ use super::{
     store::Store,
 };
 use crate::{
-    api::SetAsideTopic,
     failure::Failure,
     kafka,
     metrics::{Counters, Skip},

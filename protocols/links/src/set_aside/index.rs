@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use mainstem_admin_types::links::SetAsideTopic;
 use mainstem_record::Offset;
 
-use crate::{api::SetAsideTopic, outbox::FOLLOWS_REJECTED};
+use crate::outbox::FOLLOWS_REJECTED;
 
 /// The bytes that a message counts against the link's bound besides the value. The overhead also
 /// bounds the index.

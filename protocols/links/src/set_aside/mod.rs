@@ -24,6 +24,7 @@ mod store;
 
 use std::{sync::Arc, time::Duration};
 
+use mainstem_admin_types::links::SetAsideTopic;
 use mainstem_broker::LinkNode;
 use mainstem_broker_core::routing::wire::Guard;
 use mainstem_metadata::links::Link;
@@ -42,7 +43,6 @@ pub(crate) use self::{
     inbound_records::{Inbound, InboundBody, InboundMessage, InboundRecord},
 };
 use crate::{
-    api::SetAsideTopic,
     failure::Failure,
     metrics::{Counters, Skip},
     mqtt::SiteValues,

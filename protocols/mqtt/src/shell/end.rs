@@ -11,7 +11,8 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker::{Disconnect as Leave, Session, mqtt_api::SentPackets, security::Revocation};
+use mainstem_admin_types::mqtt::SentPackets;
+use mainstem_broker::{Disconnect as Leave, Session, security::Revocation};
 use mainstem_env::Stream;
 use mainstem_record::BrokerId;
 use tokio::io::{AsyncWriteExt, ReadBuf};

@@ -5,7 +5,8 @@
 
 use std::net::SocketAddr;
 
-use mainstem_broker::{Delivery, MountPoint, Traced, Tracer, mqtt_api::EventKind};
+use mainstem_admin_types::mqtt::EventKind;
+use mainstem_broker::{Delivery, MountPoint, Traced, Tracer};
 
 use super::{Context, convert, mount};
 use crate::{

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use mainstem_broker::{ErrorCode, backup::Store};
+use mainstem_admin_backup::Store;
+use mainstem_broker::ErrorCode;
 use mainstem_simulation::run;
 
 use crate::{
@@ -24,13 +25,13 @@ fn errors_while_a_node_hangs(silent: i32, hang: Duration) -> Vec<ErrorCode> {
         let cluster = Cluster::start_with(world, NO_FAILOVER).await;
         create_topic(&cluster.nodes[&1].broker, "2").await;
         cluster.commit(1).await;
-        let broker = &cluster.nodes[&(silent % 3 + 1)].broker;
+        let backups = &cluster.nodes[&(silent % 3 + 1)].backups;
         let caller = caller();
 
         cluster.nodes[&silent].process.pause();
         let (page, catalog, ()) = tokio::join!(
-            broker.backup_page(&caller, (Store::Offsets, 0), 0),
-            broker.backup_catalog(&caller),
+            backups.backup_page(&caller, (Store::Offsets, 0), 0),
+            backups.backup_catalog(&caller),
             async {
                 cluster.env.sleep(hang).await;
                 cluster.nodes[&silent].process.resume();

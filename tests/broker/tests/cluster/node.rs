@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use mainstem_admin_backup::BackupService;
 use mainstem_broker::{
     Acks, Broker, Caller, CommitPartition, CommitRequest, CommitTopic, ProduceError, ProduceTicket,
     Produced, TopicRef, op,
@@ -28,6 +29,7 @@ pub(crate) const INDEX: PartitionIndex = PartitionIndex(0);
 
 pub(crate) struct Node {
     pub(crate) broker: Broker,
+    pub(crate) backups: BackupService,
     pub(crate) metadata: Metadata,
     pub(crate) process: Process,
     pub(crate) fs: SimFs,
@@ -113,6 +115,7 @@ async fn run_node(process: Process, fs: SimFs, config: Arc<Config>) -> Node {
     Node {
         data_calls: Box::new(data_calls),
         broker: node.broker.expect("a broker"),
+        backups: node.backups.expect("a broker"),
         metadata: node.metadata,
         process,
         fs,

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use mainstem_broker::{
-    Broker, Caller, Principal,
-    backup::{Begin, Chunk, Newest, Store},
-};
+use mainstem_admin_backup::{BackupService, Begin, Chunk, Newest, Store};
+use mainstem_broker::{Caller, Principal};
 use mainstem_record::{BrokerId, PartitionIndex};
 use mainstem_simulation::{LinkOptions, run};
 use serde_json::{Value, json};
@@ -27,11 +25,11 @@ fn parsed(value: &str) -> Chunk {
     serde_json::from_value(chunk(value)).expect("a chunk")
 }
 
-async fn stored(broker: &Broker) -> Value {
+async fn stored(backups: &BackupService) -> Value {
     let mut newest = Newest::default();
     let mut next = Some(0);
     while let Some(from) = next {
-        let page = broker
+        let page = backups
             .backup_page(&caller(), (Store::Offsets, 0), from)
             .await;
         let page = page.expect("a page");
@@ -61,7 +59,7 @@ fn late_append_of_a_run_that_was_taken_over_is_rejected() {
                 return false;
             }
             let first = 6 - leader - controller;
-            let [old, new] = [first, controller].map(|id| cluster.nodes[&id].broker.clone());
+            let [old, new] = [first, controller].map(|id| cluster.nodes[&id].backups.clone());
             let mut catalog = old.backup_catalog(&caller()).await.expect("a catalog");
             catalog.cluster_id = "another".to_owned();
             let mut begin = Begin {
@@ -111,11 +109,12 @@ fn run_that_was_taken_over_creates_no_user() {
         ];
         let cluster = Cluster::start_nodes(world, 1, flags).await;
         let broker = &cluster.nodes[&1].broker;
+        let backups = &cluster.nodes[&1].backups;
         let admin = Caller {
             principal: Principal::user("admin"),
             ..caller()
         };
-        let mut catalog = broker.backup_catalog(&admin).await.expect("a catalog");
+        let mut catalog = backups.backup_catalog(&admin).await.expect("a catalog");
         catalog.cluster_id = "another".to_owned();
         let begin = Begin {
             catalog,
@@ -123,8 +122,11 @@ fn run_that_was_taken_over_creates_no_user() {
             without_tier: false,
             offset_gap: None,
         };
-        let old = broker.begin_restore(&admin, &begin).await.expect("begun");
-        let new = broker.begin_restore(&admin, &begin).await.expect("resumed");
+        let old = backups.begin_restore(&admin, &begin).await.expect("begun");
+        let new = backups
+            .begin_restore(&admin, &begin)
+            .await
+            .expect("resumed");
         let users = broker.security().expect("enabled").users();
         for (run, is_current) in [(old.run, false), (new.run, true)] {
             let records = vec![(b"\0late".to_vec(), Vec::new())];

@@ -15,11 +15,10 @@ use std::{
     },
 };
 
-use mainstem_broker_core::query::common::Error;
+use mainstem_admin_types::{common::Error, operator::ConditionReport};
 use serde_json::{Number, Value};
 
 use super::payload;
-use crate::operator::api::ConditionReport;
 
 /// A function that returns the value at a path of one payload.
 type Lookup<'a, 'v> = &'a dyn Fn(&str) -> Option<&'v Value>;

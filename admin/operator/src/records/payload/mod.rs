@@ -13,9 +13,8 @@ mod tests;
 use std::borrow::Cow;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use mainstem_admin_types::operator::Encoding;
 use serde_json::{Map, Value};
-
-use crate::operator::api::Encoding;
 
 /// The maximum size of a payload that is decoded.
 pub(super) const BYTES_MAX: usize = 256 << 10;

@@ -1,6 +1,7 @@
 //! Applies a restore's changes: the store's marker, the MQTT routes, and the topics.
 
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use mainstem_admin_types::tier::TopicOutcome;
 use mainstem_metadata::{
     Command, FeatureLevel, Hole, Image, ManifestRef, RestoredTopic, TIER_HOLES_MAX, TierRecord,
     Topic,
@@ -10,7 +11,7 @@ use mainstem_record::{Offset, TopicId};
 use mainstem_tier::{Key, Marker, Origin, Recovered, TopicDescription};
 
 use super::{
-    PARTITIONS_AT_ONCE, Restore, RestoreError, SEQ_GAP, TopicOutcome,
+    PARTITIONS_AT_ONCE, Restore, RestoreError, SEQ_GAP,
     plan::{RestorePlan, StoredTopic},
     planner::{
         Continuation, LoweredLimit, RetentionLimits, RouteAction, RouteConflict, RoutePlanner,

@@ -21,9 +21,9 @@ mod serve;
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use mainstem_admin_types::tier::RestoreStatus;
 use mainstem_tier::Store;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub(super) use self::owner::answer_probes;
@@ -46,40 +46,6 @@ pub(super) const SEQ_GAP: u64 = 1 << 32;
 /// The maximum number of warnings of one restore that are kept for the caller. The log has all
 /// warnings.
 const WARNINGS_MAX: usize = 1000;
-
-/// The state of a restore.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreStatus {
-    /// A random id that distinguishes this restore from others.
-    pub id: String,
-    /// The current step. `None` once the restore has ended.
-    pub step: Option<String>,
-    /// The number of partitions that have passed the current step.
-    pub done: usize,
-    /// The number of partitions that must pass the current step.
-    pub total: usize,
-    /// The topics that have been handled so far.
-    pub topics: Vec<TopicOutcome>,
-    /// Descriptions of everything that was skipped or changed.
-    pub warnings: Vec<String>,
-    /// The reason for the failure. `None` unless the restore has failed.
-    pub error: Option<String>,
-}
-
-/// A topic of the store that the cluster has after the restore.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TopicOutcome {
-    /// The topic's name.
-    pub topic: String,
-    /// Whether this restore has created the topic.
-    pub restored: bool,
-    /// The number of partitions.
-    pub partitions: usize,
-    /// The replication factor.
-    pub replicas: i16,
-    /// The total size of the topic's tiered segments.
-    pub tier_bytes: u64,
-}
 
 /// The latest restore at this node.
 #[derive(Default)]

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker_core::query::common::Error;
+use mainstem_admin_types::common::Error;
 use mainstem_broker_mapping::{
     QoS, replay,
     topic::{self, ParsedFilter},

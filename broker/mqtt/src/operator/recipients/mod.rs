@@ -9,7 +9,11 @@ mod near_miss;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use mainstem_broker_core::{Caller, query::common::Error};
+use mainstem_admin_types::{
+    common::Error,
+    mqtt::{Message, Recipients},
+};
+use mainstem_broker_core::Caller;
 use mainstem_env::BoxFuture;
 
 use self::count::{Miss, Missed};
@@ -19,7 +23,6 @@ use super::{
     rpc::{Answer, Request},
     sight::VisibleTopics,
 };
-use crate::mqtt_api::{Message, Recipients};
 
 /// The longest time by which a node that does not answer may delay the publish.
 const COUNT_WAIT: Duration = Duration::from_secs(3);

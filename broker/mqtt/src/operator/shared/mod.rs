@@ -8,10 +8,12 @@ mod unfinished;
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_broker_core::{
-    Caller,
-    query::common::{Error, Page, Paging, Unreachable},
+use mainstem_admin_types::{
+    common::{Error, Page, Unreachable},
+    lag_time::LagTime,
+    mqtt::{Device, MessageCount, SharedSubscription},
 };
+use mainstem_broker_core::{Caller, query::page::Paging};
 use mainstem_broker_mapping::topic;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::FeatureLevel;
@@ -23,12 +25,7 @@ use super::{
     inputs::CountInputs,
     rpc::{Answer, Request},
 };
-use crate::{
-    lag_time::LagTime,
-    mqtt_api::{Device, MessageCount, SharedSubscription},
-    session::state::SessionEntry,
-    share::name::filter_of,
-};
+use crate::{session::state::SessionEntry, share::name::filter_of};
 
 const PREFIX: &str = "$share/";
 /// The maximum number of shared subscriptions that one request measures.

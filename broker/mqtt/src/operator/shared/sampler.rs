@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
+use mainstem_admin_types::lag_time::LagTime;
 use mainstem_broker_core::share::Progress;
 use mainstem_broker_mapping::topic;
 use mainstem_env::metric;
@@ -16,7 +17,7 @@ use super::{
     unfinished::{UnfinishedReader, next_unfinished},
 };
 use crate::{
-    lag_time::{LagHistory, LagTime, REREAD_INTERVAL, SAMPLE_INTERVAL, set_gauge},
+    lag_time::{LagHistory, REREAD_INTERVAL, SAMPLE_INTERVAL, set_gauge},
     operator::{inputs::CountInputs, pacer::Pacer, sessions::SessionAdmin},
     share::coordinator::Coordinator,
 };

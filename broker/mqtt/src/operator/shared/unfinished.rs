@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use mainstem_admin_types::lag_time::LagTime;
 use mainstem_broker_core::share::Progress;
 use mainstem_broker_follower::{ReadRequest, StartAt};
 use mainstem_broker_mapping::{self as mapping, QoS, Source, presence, topic};
@@ -19,7 +20,6 @@ use mainstem_record::{Offset, PartitionId, TimestampMs};
 
 use crate::{
     delivery::{ReadFilters, Reading},
-    lag_time::LagTime,
     operator::{inputs::CountInputs, sessions::SessionAdmin},
     share::{name::filter_of, position::GroupPosition},
 };

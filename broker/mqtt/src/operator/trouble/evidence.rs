@@ -2,12 +2,12 @@
 
 use std::cmp::Reverse;
 
+use mainstem_admin_types::mqtt::{ConnectionEnd, Grant, GrantedSubscription, RejectedConnect};
 use mainstem_metadata::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     incidents::{EarlyLoss, FailedPublish, NAMED_BYTES_MAX, QuotaPause, RECENT_MS},
-    mqtt_api::{ConnectionEnd, Grant, GrantedSubscription, RejectedConnect},
     operator::sessions::{Scope, SessionAdmin},
     session::{
         pace::pace,

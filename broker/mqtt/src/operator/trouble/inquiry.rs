@@ -1,8 +1,11 @@
 //! One request of an operator takes several questions to all nodes. A node that has failed to answer
 //! is not asked again, so that the request waits for at most one timeout of that node.
 
-use mainstem_broker_core::query::{
+use mainstem_admin_types::{
     common::{Error, Page, Unreachable},
+    mqtt::TroubleSelection,
+};
+use mainstem_broker_core::query::{
     fanout::{self, Answers},
     page,
 };
@@ -16,7 +19,6 @@ use super::{
 };
 use crate::{
     MqttAdmin,
-    mqtt_api::TroubleSelection,
     operator::rpc::{Answer, Request},
 };
 

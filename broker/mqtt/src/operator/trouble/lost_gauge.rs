@@ -3,12 +3,13 @@
 
 use std::{net::Ipv4Addr, time::Duration};
 
+use mainstem_admin_types::mqtt::DeviceState;
 use mainstem_broker_core::{Caller, Protocol, gauges::count};
 use mainstem_env::metric;
 use mainstem_record::PartitionIndex;
 
 use super::inquiry::Inquiry;
-use crate::{MqttAdmin, mqtt_api::DeviceState};
+use crate::MqttAdmin;
 
 /// The pause between two counts.
 const PAUSE: Duration = Duration::from_secs(15);

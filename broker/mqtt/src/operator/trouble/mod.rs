@@ -16,12 +16,16 @@ mod verdict;
 
 use std::cmp::Reverse;
 
+use mainstem_admin_types::{
+    common::{Error, Page, Unreachable},
+    mqtt::{
+        AccessFailures, ConnectionEnd, DeviceState, DeviceVerdict, Diagnosis, Presence,
+        TroubleSelection, TroubledDevice, TroubledPage,
+    },
+};
 use mainstem_broker_core::{
     Caller, Core,
-    query::{
-        common::{Error, Page, Paging, Unreachable},
-        page,
-    },
+    query::page::{self, Paging},
 };
 use mainstem_broker_mapping::presence;
 use mainstem_broker_security::FILTER_PREFIX;
@@ -34,10 +38,6 @@ use self::{
     node::{TroubleAnswer, TroubleRequest},
 };
 use super::{MqttAdmin, check_client_id, sight::VisibleTopics};
-use crate::mqtt_api::{
-    AccessFailures, ConnectionEnd, DeviceState, DeviceVerdict, Diagnosis, Presence,
-    TroubleSelection, TroubledDevice, TroubledPage,
-};
 
 /// The number of suspects that are examined for one page.
 const SUSPECTS_PER_PAGE: usize = 2_000;

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, ops::Bound};
 
+use mainstem_admin_types::mqtt::{AccessFailures, DeviceState, Grant};
 use mainstem_broker_core::query::page::{Collector, Item, Range, Scan};
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +12,6 @@ use super::{
 };
 use crate::{
     incidents::{LISTED_MS, SuspectSearch},
-    mqtt_api::{AccessFailures, DeviceState, Grant},
     operator::sessions::{Scope, SessionAdmin},
     session::pace::pace,
 };

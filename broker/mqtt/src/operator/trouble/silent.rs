@@ -6,10 +6,11 @@
 
 use std::ops::Bound;
 
-use mainstem_broker_core::query::{
-    common::{Error, Page, Paging},
-    page::{Collector, Range, Scan},
+use mainstem_admin_types::{
+    common::{Error, Page},
+    mqtt::{DeviceState, DeviceVerdict, TroubleSelection, TroubledDevice},
 };
+use mainstem_broker_core::query::page::{Collector, Paging, Range, Scan};
 use mainstem_metadata::FeatureLevel;
 
 use super::{
@@ -21,7 +22,6 @@ use super::{
 };
 use crate::{
     MqttAdmin,
-    mqtt_api::{DeviceState, DeviceVerdict, TroubleSelection, TroubledDevice},
     operator::{
         list::ClientIds,
         sessions::{Scope, SessionAdmin},

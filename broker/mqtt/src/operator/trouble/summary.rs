@@ -1,16 +1,14 @@
 //! Counts the troubled devices of the cluster, and finds the waves among the recent events.
 
-use mainstem_broker_core::{Caller, query::common::Error};
+use mainstem_admin_types::{
+    common::Error,
+    mqtt::{DeviceState, TroubleCount, TroubleSelection, TroubleSummary, Wave, WaveKind},
+};
+use mainstem_broker_core::{Caller, query::page::Paging};
 use mainstem_env::BoxFuture;
 
 use super::{SUSPECTS_PER_PAGE, inquiry::Inquiry, troubles, verdict::span};
-use crate::{
-    MqttAdmin,
-    incidents::RECENT_MS,
-    mqtt_api::{
-        DeviceState, Paging, TroubleCount, TroubleSelection, TroubleSummary, Wave, WaveKind,
-    },
-};
+use crate::{MqttAdmin, incidents::RECENT_MS};
 
 /// The number of pages after which the count of one state stops, and is only a lower bound.
 const COUNTED_PAGES_MAX: usize = 10;

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use mainstem_admin_types::mqtt::{ConnectionEnd, DeviceState, DeviceVerdict, Grant, SentPackets};
+
 use super::{evidence::Evidence, reasons};
-use crate::{
-    incidents::{EARLY_LOSS_MS, RECENT_MS, TAKEN_OVER, THROTTLED_MS, is_loss, keeps_failing},
-    mqtt_api::{ConnectionEnd, DeviceState, DeviceVerdict, Grant, SentPackets},
+use crate::incidents::{
+    EARLY_LOSS_MS, RECENT_MS, TAKEN_OVER, THROTTLED_MS, is_loss, keeps_failing,
 };
 
 /// The number of disconnects within [`RECENT_MS`] from which a device is flapping.

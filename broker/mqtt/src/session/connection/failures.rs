@@ -1,6 +1,7 @@
 //! Reports a client's denied and invalid publishes to its trace and to the list of troubled devices.
 //! The client itself may never learn of them, as at QoS 0 or for a dead letter.
 
+use mainstem_admin_types::mqtt::EventKind;
 use mainstem_broker_mapping::QoS;
 use mainstem_broker_mqtt_base::{Publish, Rejection};
 use mainstem_config::V3Rejection;
@@ -9,7 +10,6 @@ use super::handle::Session;
 use crate::{
     Traced,
     incidents::{FailedPublish, NAMED_BYTES_MAX},
-    mqtt_api::EventKind,
     publish::Destination,
 };
 

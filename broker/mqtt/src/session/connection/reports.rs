@@ -2,13 +2,13 @@
 
 use std::{net::IpAddr, time::Duration};
 
+use mainstem_admin_types::mqtt::{ConnectionEnd, SentPackets};
 use mainstem_log::AppendError;
 
 use super::handle::Session;
 use crate::{
     incidents::{EARLY_LOSS_MS, NotedEnd, QuotaPause, TAKEN_OVER, UserKey, is_loss, keeps_failing},
     limits::APPLY_WAIT,
-    mqtt_api::{ConnectionEnd, SentPackets},
     session::{
         records::WillOrigin,
         state::connection::{Arrival, ConnectionInfo, OnlineConnection},

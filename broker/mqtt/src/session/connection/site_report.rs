@@ -1,13 +1,11 @@
 //! Checks the report that a link sends about itself, and passes it on to be stored.
 
+use mainstem_admin_types::mqtt::{SITE_REPORT_BYTES_MAX, SiteReport};
 use mainstem_broker_mqtt_base::Rejection;
 use mainstem_metadata::FeatureLevel;
 
 use super::handle::Session;
-use crate::{
-    mqtt_api::{SITE_REPORT_BYTES_MAX, SiteReport},
-    session::records::site::SiteRecord,
-};
+use crate::session::records::site::SiteRecord;
 
 impl Session {
     /// Takes the payload of a link's report. Below feature level 8 the report is ignored.

@@ -5,10 +5,10 @@
 //! ```
 
 use bytes::Bytes;
+use mainstem_admin_types::mqtt::SiteCondition;
 use mainstem_broker_core::codec::Writer;
 
 use super::{FORMAT, open};
-use crate::mqtt_api::SiteCondition;
 
 pub(crate) struct SiteRecord<'a> {
     pub(crate) received_ms: i64,

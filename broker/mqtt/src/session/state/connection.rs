@@ -8,11 +8,10 @@ use std::{
     time::Duration,
 };
 
+use mainstem_admin_types::mqtt::Counters;
 use mainstem_env::Env;
 use mainstem_record::BrokerId;
 use serde::{Deserialize, Serialize};
-
-use crate::mqtt_api::Counters;
 
 /// The number of publishes that must fail in a row before a connection that has had a sound publish
 /// counts as failing. Any other connection counts as failing from its first failure.

@@ -5,13 +5,10 @@ use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
 };
 
+use mainstem_admin_types::mqtt::{Counters, LastDisconnect};
 use parking_lot::Mutex;
 
-use crate::{
-    incidents::UserKey,
-    mqtt_api::{Counters, LastDisconnect},
-    session::state::connection::Activity,
-};
+use crate::{incidents::UserKey, session::state::connection::Activity};
 
 /// The maximum number of clients' last disconnects in each of the two maps that remember them for
 /// operators. When the newer map is full, the older one is dropped as a whole.

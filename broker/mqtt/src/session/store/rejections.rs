@@ -3,10 +3,10 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
+use mainstem_admin_types::mqtt::RejectedConnect;
 use mainstem_broker_core::Protocol;
 
 use super::Sessions;
-use crate::mqtt_api::RejectedConnect;
 
 /// The maximum length that is kept of a claimed user name.
 const USER_BYTES_MAX: usize = 128;

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use mainstem_admin_types::mqtt::{Grant, GrantedSubscription};
 use mainstem_broker_core::Caller;
 use mainstem_broker_mqtt_base::SubscribeFilter;
 use mainstem_broker_security::MqttRights;
@@ -12,7 +13,6 @@ use super::Subscriptions;
 use crate::{
     incidents::Withholding,
     mount::MountPoint,
-    mqtt_api::{Grant, GrantedSubscription},
     session::{
         pace::pace,
         state::{SessionEntry, subscription::Subscription},

@@ -6,7 +6,7 @@ use std::{process::ExitCode, thread, time::Duration};
 
 use clap::Args;
 use hyper::StatusCode;
-use mainstem_broker::mqtt_api::{ClientCounts, MoveClients, RebalanceStep};
+use mainstem_admin_types::mqtt::{ClientCounts, MoveClients, RebalanceStep};
 use mainstem_env::Env;
 use serde::Serialize;
 

@@ -9,7 +9,7 @@
 
 use std::cmp::Reverse;
 
-use mainstem_broker::mqtt_api::{MOVED_CLIENTS_MAX, NodeClients};
+use mainstem_admin_types::mqtt::{MOVED_CLIENTS_MAX, NodeClients};
 use serde::Serialize;
 
 /// Nodes are even if they differ by at most their average divided by this number, or by one client.

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker::mqtt_api::EventKind;
+use mainstem_admin_types::mqtt::EventKind;
 use mainstem_env::{MemoryLease, Stream};
 
 use super::rejection::Rejected;

@@ -3,7 +3,7 @@
 
 use std::task::Context as TaskContext;
 
-use mainstem_broker::mqtt_api::SITE_REPORT_TOPIC;
+use mainstem_admin_types::mqtt::SITE_REPORT_TOPIC;
 use mainstem_env::{BoxFuture, Env};
 
 use super::Shell;

@@ -5,7 +5,8 @@ use std::{
     task::{Context as TaskContext, Poll},
 };
 
-use mainstem_broker::{mqtt_api::EventKind, security::Rate};
+use mainstem_admin_types::mqtt::EventKind;
+use mainstem_broker::security::Rate;
 
 use super::{Shell, takeover::Takeover};
 use crate::{

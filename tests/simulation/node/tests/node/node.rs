@@ -8,6 +8,7 @@ use std::{
 };
 
 use mainstem::{NodeDeps, StartError, Stopped};
+use mainstem_admin_backup::BackupService;
 use mainstem_broker::Broker;
 use mainstem_config::Config;
 use mainstem_env::{Env, Stream};
@@ -222,6 +223,11 @@ impl Node {
     /// The clean stop without a deadline, and whether the log and the metadata store have closed cleanly.
     pub(crate) async fn try_drain(&self) -> Result<(), String> {
         self.wired.try_drain().await
+    }
+
+    /// Takes and restores its backups.
+    pub(crate) fn backups(&self) -> &BackupService {
+        self.wired.backups.as_ref().expect("a broker")
     }
 
     /// The links of its cluster.

@@ -2,7 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_broker::{Caller, Protocol, TopicError, backup::Store};
+use mainstem_admin_backup::Store;
+use mainstem_broker::{Caller, Protocol, TopicError};
 use mainstem_config::Config;
 use mainstem_env::Clock as _;
 use mainstem_metadata::Command;
@@ -88,7 +89,7 @@ impl Site {
     async fn back_up_retained(&self) -> Result<(), TopicError> {
         let (.., node) = self.nodes.living().remove(0);
         let caller = Caller::anonymous(Protocol::Kafka, (CLIENTS.ip(), 1).into(), "backup");
-        let page = node.broker.backup_page(&caller, (Store::Retained, 0), 0);
+        let page = node.backups().backup_page(&caller, (Store::Retained, 0), 0);
         page.await.map(drop)
     }
 

@@ -3,7 +3,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_broker::{DrainState, TopicError};
+use mainstem_admin_types::cluster::DrainState;
+use mainstem_broker::TopicError;
 use mainstem_env::{Clock as _, Env};
 use mainstem_metadata::Image;
 use mainstem_record::{BrokerId, PartitionId};

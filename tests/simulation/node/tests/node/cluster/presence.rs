@@ -3,13 +3,12 @@
 use std::{cell::Cell, collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use mainstem_broker::{
-    Caller, Protocol,
-    mqtt_api::{Paging, Presence, PresenceEvent, Selection},
-};
+use mainstem_admin_types::mqtt::{Presence, PresenceEvent, Selection};
+use mainstem_broker::{Caller, Protocol};
 use mainstem_broker_core::{
     codec::Writer,
     coordinator::{InternalTopic, KeyValue},
+    query::page::Paging,
 };
 use mainstem_log::Read;
 use mainstem_metadata::PRESENCE_TOPIC;

@@ -5,9 +5,10 @@
 use std::{cell::RefCell, collections::BTreeMap, io, time::Duration};
 
 use bytes::{Buf as _, Bytes};
+use mainstem_admin_types::links::State;
 use mainstem_broker::{Caller, Protocol};
 use mainstem_env::{Env, Stream};
-use mainstem_links::{LinkSpec, api::State};
+use mainstem_links::LinkSpec;
 use mainstem_simulation::{Dice, HostId, LinkOptions, Seeds, SimFs};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

@@ -13,9 +13,10 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker::{Caller, Protocol, mqtt_api::Error};
+use mainstem_admin_types::{common::Error, links::State};
+use mainstem_broker::{Caller, Protocol};
 use mainstem_env::Clock as _;
-use mainstem_links::{AddOptions, LinkSpec, api::State};
+use mainstem_links::{AddOptions, LinkSpec};
 use mainstem_record::{Batches, records};
 use mainstem_simulation::{
     ChaosOptions, Dice, Fault, FaultClass, HostId, LinkOptions, Seeds, SimFs, Step, World, schedule,

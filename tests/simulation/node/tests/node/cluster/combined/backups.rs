@@ -8,10 +8,9 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker::{
-    Broker,
-    backup::{JobStatus, RestoreFrom},
-};
+use mainstem_admin_backup::BackupService;
+use mainstem_admin_types::backup::{JobStatus, RestoreFrom};
+use mainstem_broker::Broker;
 use mainstem_env::Fs as _;
 use mainstem_metadata::MemoryDisk;
 use mainstem_simulation::{Dice, SimFs};
@@ -51,10 +50,10 @@ fn url() -> String {
 }
 
 /// Waits for the end of the job that has begun with `status`.
-async fn outcome(broker: Broker, mut status: JobStatus) -> JobStatus {
+async fn outcome(broker: Broker, backups: BackupService, mut status: JobStatus) -> JobStatus {
     while status.step.is_some() {
         broker.core().env.sleep(LOOK / 10).await;
-        status = broker.backup_job().expect("a job");
+        status = backups.backup_job().expect("a job");
     }
     status
 }
@@ -65,9 +64,10 @@ async fn take(run: &Run, dice: &mut Dice, acknowledged: usize) -> Option<Taken> 
     // Mostly the same few, so that backups build on earlier ones and on what failed attempts have left.
     let (host, _, node) = brokers.get(dice.index(2))?;
     node.env.fs.create_dir_all(Path::new(DIRECTORY)).ok()?;
+    let backups = node.backups().clone();
     let status = ask(node, BACKUP_WAIT, |broker| async move {
-        let begun = broker.start_backup(&caller("admin"), &url(), BTreeSet::new());
-        Some(outcome(broker, begun.ok()?).await)
+        let begun = backups.start_backup(&caller("admin"), &url(), BTreeSet::new());
+        Some(outcome(broker, backups, begun.ok()?).await)
     });
     let status = status.await??;
     if let Some(error) = &status.error {
@@ -116,9 +116,10 @@ async fn restore(
         skip_damaged: false,
         offset_gap,
     };
+    let backups = node.backups().clone();
     let status = ask(&node, FINISHES * 4, |broker| async move {
-        let begun = broker.start_restore_from(&caller("admin"), asked);
-        outcome(broker, begun.expect("no other job")).await
+        let begun = backups.start_restore_from(&caller("admin"), asked);
+        outcome(broker, backups, begun.expect("no other job")).await
     });
     assert_eq!(status.await.expect("the restore ends").error, None);
     count(run, RESTORED);

@@ -1,17 +1,17 @@
-//! The sort key of each listing.
+//! The sort key of each listing of MQTT.
 
-use mainstem_broker_core::query::page::Item;
+use mainstem_admin_types::mqtt::{Client, Delayed, ListedDevice, Retained, Session, Subscription};
 
-use crate::mqtt_api::{Client, ListedDevice, Retained, Session, Subscription};
+use super::page::Item;
 
 /// Returns the sort key of a subscription. No client id contains the separator, and no character
 /// sorts before the separator.
-pub(super) fn subscription_key(client_id: &str, filter: &str) -> String {
+pub fn subscription_key(client_id: &str, filter: &str) -> String {
     format!("{client_id}\0{filter}")
 }
 
 /// The client id and the filter of a [`subscription_key`].
-pub(super) fn split_subscription_key(key: &str) -> (&str, &str) {
+pub fn split_subscription_key(key: &str) -> (&str, &str) {
     key.split_once('\0').unwrap_or((key, ""))
 }
 
@@ -54,5 +54,11 @@ impl Item for Subscription {
 impl Item for Retained {
     fn key(&self) -> String {
         self.topic.clone()
+    }
+}
+
+impl Item for Delayed {
+    fn key(&self) -> String {
+        self.id.clone()
     }
 }
