@@ -2,10 +2,10 @@
 //! does no I/O.
 //!
 //! ```text
-//! CONNECT   mainstem-link  = 1                      the client declares itself a link
-//! CONNACK   mainstem-link  = 1                      the server announces that it has this extension
-//! both      mainstem-clock = UPTIME STEADY WALL     the sender's clocks
-//! PUBLISH   mainstem-age   = AGE SENT HELD DOUBT    the stamp, in either direction
+//! CONNECT   mainstem-link  = 1                            the client declares itself a link
+//! CONNACK   mainstem-link  = 1                            the server announces this extension
+//! both      mainstem-clock = UPTIME STEADY WALL           the sender's clocks
+//! PUBLISH   mainstem-age   = AGE SENT HELD DOUBT EARLIER  the stamp, in either direction
 //! ```
 //!
 //! All are user properties. A server announces itself only to a link, and messages are stamped only
@@ -67,6 +67,9 @@ pub struct Stamp {
     /// The sender's uptime.
     pub sent_ms: i64,
     pub local_age: LocalAge,
+    /// Whether a server has stored the message before a restart, in which its clock may have lost
+    /// time. A link knows that time, and includes it in the age.
+    pub is_of_earlier_run: bool,
 }
 
 /// The times that the receiver has derived from a [`Stamp`].
@@ -158,13 +161,32 @@ fn millis(duration: Duration) -> i64 {
 
 impl LocalAge {
     /// The age by the cluster's own clock, which knows its steps, but not the time that it has lost.
-    pub fn by_clock(message: &Message, time: &Timeline) -> Self {
+    fn by_clock(message: &Message, time: &Timeline) -> Self {
         // Unlike `Timeline::age_ms`, this also places a timestamp from before a step back.
         let arrived_ms = time.due_ms(message.timestamp_ms, message.timestamp_ms);
         Self {
             ms: time.now_ms().saturating_sub(arrived_ms),
             uncertainty_ms: 0,
         }
+    }
+
+    /// The most by which [`Self::by_clock`] may be wrong for a message from before a restart, because
+    /// of the steps since.
+    fn doubt_about_steps_ms(self, message: &Message, time: &Timeline, uptime: Duration) -> i64 {
+        // A step forward may have made up for a downtime, which the age then lacks.
+        let by_wall_ms = time.now_ms().saturating_sub(message.timestamp_ms);
+        let forward_ms = by_wall_ms.saturating_sub(self.ms).max(0);
+        if self.ms >= millis(uptime) {
+            return forward_ms;
+        }
+
+        // The message seems to be of this run, so a step back has repeated its timestamp.
+        time.steps()
+            .as_slice()
+            .iter()
+            .filter(|step| step.to_ms <= message.timestamp_ms)
+            .map(|step| step.from_ms.saturating_sub(step.to_ms))
+            .fold(forward_ms, i64::max)
     }
 }
 
@@ -178,6 +200,25 @@ impl Stamp {
             age_ms: message.origin_age_ms(&time),
             sent_ms: millis(uptime),
             local_age,
+            is_of_earlier_run: false,
+        }
+    }
+
+    /// Returns the stamp for a message that a server sends now. A server has only its own clock.
+    pub fn by_clock(
+        message: &Message,
+        is_of_earlier_run: bool,
+        time: &Timeline,
+        uptime: Duration,
+    ) -> Self {
+        let mut local_age = LocalAge::by_clock(message, time);
+        if is_of_earlier_run {
+            local_age.uncertainty_ms = local_age.doubt_about_steps_ms(message, time, uptime);
+        }
+
+        Self {
+            is_of_earlier_run,
+            ..Self::new(message, local_age, uptime)
         }
     }
 
@@ -201,6 +242,7 @@ impl Stamp {
             age_ms: i64::try_from(age_ms).unwrap_or(i64::MAX),
             sent_ms,
             local_age,
+            is_of_earlier_run: optional() == Some(1),
         })
     }
 
@@ -213,7 +255,12 @@ impl Stamp {
 impl fmt::Display for Stamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let LocalAge { ms, uncertainty_ms } = self.local_age;
-        write!(f, "{} {} {ms} {uncertainty_ms}", self.age_ms, self.sent_ms)
+        let earlier = u8::from(self.is_of_earlier_run);
+        write!(
+            f,
+            "{} {} {ms} {uncertainty_ms} {earlier}",
+            self.age_ms, self.sent_ms
+        )
     }
 }
 
@@ -233,6 +280,7 @@ mod tests {
             ms: -3,
             uncertainty_ms: 4,
         },
+        is_of_earlier_run: true,
     };
 
     fn block(user: &[(&[u8], &str)]) -> Properties {
@@ -248,7 +296,7 @@ mod tests {
         for stamp in ["", "5", "-5 1", "x 1", "5 x"] {
             assert_eq!(Stamp::read(&block(&[(STAMP, stamp)])), None);
         }
-        let longer = block(&[(STAMP, "1 2 -3 4 later")]);
+        let longer = block(&[(STAMP, "1 2 -3 4 1 later")]);
         assert_eq!(Stamp::read(&longer), Some(SENT));
     }
 

@@ -41,9 +41,9 @@ class Box:
             assert sensor.publish(f"{self.topic}/1") == 0
             self.readings.append((before_ms, now_ms()))
 
-    def cut_power(self, saved_s_ago=0, boots_right=False):
+    def cut_power(self, saved_s_ago=0, boots_right=False, runs_s=CHECKPOINT_S):
         """The box boots with the time that it last saved."""
-        let_pass(CHECKPOINT_S, "the box runs")
+        let_pass(runs_s, "the box runs")
         self.node.kill()
         stopped_at = time.monotonic()
         let_pass(OFF_S, "the box is off")
@@ -163,6 +163,73 @@ def test_a_link_notices_the_power_cut_of_its_remote(broker, linked):
     line.heal()
     (record,) = box.check(broker, uncertain=[0])
     assert record.timestamp()[1] == pytest.approx(box.readings[0][0], abs=SLACK_MS + 1000)
+
+
+@pytest.mark.long
+def test_a_remote_that_boots_before_its_last_records_misdates_none(broker, linked):
+    box, line = linked("--in")
+    line.cut(stay_down=True)
+    box.read()
+    box.cut_power(saved_s_ago=CHECKPOINT_S + 4)
+    line.heal()
+    (record,) = box.check(broker, uncertain=[0])
+    assert record.timestamp()[1] == pytest.approx(box.readings[0][0], abs=SLACK_MS + 1000)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_ntp", [False, True], ids=["alone", "ntp"])
+def test_a_reading_from_before_the_link_and_a_power_cut_is_uncertain(broker, make_broker, tmp_path, has_ntp):
+    box = Box(make_broker, tmp_path, f"before-the-link-{has_ntp}")
+    create(broker, box.topic)
+    box.read()
+    box.cut_power()
+    if has_ntp:
+        box.step_clock()
+
+    add_link(box.node, "centre", broker, "--out", f"{box.topic}/#", "--from", "earliest")
+    box.read()
+    box.check(broker, uncertain=[0])
+    box.node.kill()
+
+
+@pytest.mark.long
+def test_a_reading_just_after_a_boot_is_uncertain_if_the_power_fails_again_at_once(broker, linked):
+    box, line = linked()
+    line.cut(stay_down=True)
+    box.read()
+    box.cut_power()
+    box.read()
+    box.cut_power(runs_s=0)
+    box.read()
+
+    line.heal()
+    box.check(broker, uncertain=[1])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("change", ["pause", "restart"])
+def test_a_downtime_is_uncertain_if_the_remotes_clock_changes_meanwhile(make_broker, tmp_path, change):
+    (tmp_path / "centre").mkdir()
+    site = Box(make_broker, tmp_path, f"site-of-a-{change}")
+    centre = Box(make_broker, tmp_path / "centre", f"centre-with-a-{change}", is_pausable=True)
+    create(centre.node, site.topic)
+
+    with BadLine(centre.node.mqtt_port) as line:
+        CommandLine(site.node).run("link", "add", "up", "--url", f"mqtt://{line.address}", "--out", f"{site.topic}/#")
+        wait_drained(site.node, "up")
+        line.cut(stay_down=True)
+        site.read()
+        site.cut_power(boots_right=True)
+        if change == "pause":
+            centre.clock.pause(centre.node.process.pid, OFF_S)
+        else:
+            centre.cut_power(saved_s_ago=-30)
+
+        line.heal()
+        (record,) = consume(centre.node, site.topic, 1)
+    assert int(dict(record.headers())[UNCERTAINTY]) >= OFF_S - 1
+    site.node.kill()
+    centre.node.kill()
 
 
 @pytest.mark.parametrize("direction", ["--out", "--in"], ids=["out", "in"])

@@ -23,7 +23,7 @@ impl StoredTimes {
 
         writer.varint(self.remote_losses.0.len() as u64);
         for loss in &self.remote_losses.0 {
-            writer.i64(loss.length_ms);
+            writer.i64(loss.length_ms).i64(loss.doubt_ms);
             writer.i64(loss.at_ms).i64(loss.noticed_ms);
         }
     }
@@ -34,6 +34,7 @@ impl StoredTimes {
         let losses = reader.list(|reader| {
             Some(Loss {
                 length_ms: reader.i64()?,
+                doubt_ms: reader.i64()?,
                 at_ms: reader.i64()?,
                 noticed_ms: reader.i64()?,
             })
@@ -153,12 +154,13 @@ mod tests {
             steady_ms: -2,
             wall_ms: 70_000,
         };
-        let mut history = ClockHistory::new(&time);
-        history.restart(&time, 100);
+        let mut history = ClockHistory::new(&time, 0);
+        history.restart(&time, 100, true);
         history.meet(Sighting { address: 4, clock }, true);
 
         let loss = Loss {
             length_ms: 5,
+            doubt_ms: 8,
             at_ms: 6,
             noticed_ms: 7,
         };

@@ -15,6 +15,9 @@
 //! service has set its clock. A pause of the machine leaves no trace of its moment, so it makes all
 //! records between two contacts uncertain.
 //!
+//! Only the remote's uptime is beyond doubt, and only as the least time that has passed. Where a wall
+//! clock of either end shows another time and may be the right one, the difference is uncertain.
+//!
 //! Timestamps repeat when a box boots in the past, so offsets decide the run of an unsent record.
 
 use std::collections::BTreeMap;
@@ -64,7 +67,8 @@ pub(super) enum Cause {
     Restart = 0,
     StepForward = 1,
     Other = 2,
-    /// The period is a merger of several runs, whose downtimes are not known yet.
+    /// The period stands for any number of runs, whose downtimes are not known: merged ones, or those
+    /// that ended before the link's first checkpoint in them.
     Restarts = 3,
 }
 
@@ -86,6 +90,15 @@ pub(super) struct Sighting {
     pub(super) clock: ClockReading,
 }
 
+/// What a contact has shown about the time since the last one.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Findings {
+    /// The length of a pause of this machine.
+    pub(super) paused_ms: Option<i64>,
+    /// The most by which the remote's clock may have been wrong about that time.
+    pub(super) doubt_ms: i64,
+}
+
 /// The place of a record in the log.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Place {
@@ -99,6 +112,15 @@ pub(super) enum Place {
 /// The most by which two clocks differ after `elapsed_ms`, if neither has lost time.
 pub(super) fn tolerance_ms(elapsed_ms: i64) -> i64 {
     TOLERANCE_MS + elapsed_ms / DRIFT_PARTS
+}
+
+/// Returns `difference_ms`, or 0 if two right clocks can differ by that after `elapsed_ms`.
+fn beyond_tolerance(difference_ms: i64, elapsed_ms: i64) -> i64 {
+    if difference_ms > tolerance_ms(elapsed_ms.max(0)) {
+        difference_ms
+    } else {
+        0
+    }
 }
 
 // === impl Sighting ===
@@ -146,8 +168,9 @@ impl Period {
 // === impl ClockHistory ===
 
 impl ClockHistory {
-    /// Begins the history of a new link with the steps that the cluster knows.
-    pub(super) fn new(time: &Timeline) -> Self {
+    /// Begins the history of a new link with the steps that the cluster knows. `latest_ms` is the
+    /// highest timestamp from before the cluster's start.
+    pub(super) fn new(time: &Timeline, latest_ms: i64) -> Self {
         let mut history = Self {
             past: Vec::new(),
             present: Period::new(Cause::Other, 0, 0),
@@ -160,13 +183,21 @@ impl ClockHistory {
             },
         };
         history.advance(time, Ends::new);
+
+        // A box that has booted in the past will show the timestamps of its stored records again.
+        if latest_ms > history.seen_ms {
+            history.present.ends = Some(Ends::new());
+            let next = Period::new(Cause::Other, history.seen_ms, history.present.shift_ms);
+            history.begin(latest_ms, next);
+        }
+
         history.contact = history.contact_now(None);
         history
     }
 
-    /// Begins a run of the cluster, in a process that has started `uptime_ms` ago. The caller then
-    /// gives the previous run its ends.
-    pub(super) fn restart(&mut self, time: &Timeline, uptime_ms: i64) {
+    /// Begins a run of the cluster, in a process that has started `uptime_ms` ago. If the history
+    /// `has_missed_runs`, they precede it. The caller then gives the ended runs their ends.
+    pub(super) fn restart(&mut self, time: &Timeline, uptime_ms: i64, has_missed_runs: bool) {
         let steps = time.steps().as_slice();
         let mut started_ms = time.now_ms() - uptime_ms;
         let known_step = std::mem::replace(&mut self.last_step, steps.last().copied());
@@ -181,6 +212,12 @@ impl ClockHistory {
             self.last_step = earlier.last().copied();
         }
 
+        if has_missed_runs {
+            self.present.ends = Some(Ends::new());
+            let missed = Period::new(Cause::Restarts, self.seen_ms, self.present.shift_ms);
+            self.begin(self.seen_ms, missed);
+        }
+
         self.present.ends = Some(Ends::new());
         let shift_ms = self.elapsed_ms() - started_ms;
         self.begin(
@@ -190,12 +227,27 @@ impl ClockHistory {
         self.seen_ms = started_ms;
     }
 
-    /// Notes that a partition's records below `end` were stored before the last restart.
-    pub(super) fn end_previous_run(&mut self, id: PartitionId, end: Offset) {
-        let restart = self.restarts().last();
-        let previous = restart.and_then(|index| self.past.get_mut(index.checked_sub(1)?));
-        if let Some((period, _)) = previous {
+    /// Notes that a partition's records below `end` were stored before a restart. The last restart is
+    /// number 0, and the one before it number 1.
+    pub(super) fn end_run_before(&mut self, restart: usize, id: PartitionId, end: Offset) {
+        let restarts: Vec<_> = self.restarts().collect();
+        let Some(index) = restarts.iter().rev().nth(restart) else {
+            return;
+        };
+
+        if let Some((period, _)) = index.checked_sub(1).and_then(|at| self.past.get_mut(at)) {
             period.ends.get_or_insert_default().insert(id, end);
+        }
+    }
+
+    /// Notes that a partition's records below `end` precede the link, and so may precede any moment
+    /// of this run at which the clock went back.
+    pub(super) fn include_older_records(&mut self, id: PartitionId, end: Offset) {
+        let run_start = self.restarts().last().unwrap_or(0);
+        for (period, _) in self.past.iter_mut().skip(run_start) {
+            if let Some(ends) = &mut period.ends {
+                ends.entry(id).or_insert(end);
+            }
         }
     }
 
@@ -234,35 +286,67 @@ impl ClockHistory {
         Some((self.contact.remote?, elapsed_ms))
     }
 
-    /// Places the periods since the last contact by a reading that has just arrived. Returns the
-    /// length of a pause of this machine, if the reading shows one. A reading that may have waited
-    /// on the line is not `current`.
-    pub(super) fn meet(&mut self, remote: Sighting, is_current: bool) -> Option<i64> {
-        let own_ms = self.elapsed_ms() - self.contact.elapsed_ms;
-        let remote_ms = match self.contact.remote {
-            Some(before) => remote.ms_since(before),
-            None => remote.clock.wall_ms - self.wall_at_contact_ms(),
-        };
-        let lost_ms = remote_ms - own_ms;
-
+    /// Places the periods since the last contact by a reading that has just arrived. A reading that
+    /// may have waited on the line is not `current`.
+    pub(super) fn meet(&mut self, remote: Sighting, is_current: bool) -> Findings {
         let restarts: Vec<_> = self
             .restarts()
             .filter(|index| *index > self.contact.period)
             .collect();
-        let is_paused =
-            restarts.is_empty() && self.contact.remote.is_some() && lost_ms > tolerance_ms(own_ms);
+        let Some(before) = self.contact.remote else {
+            return self.meet_first(&restarts, remote);
+        };
 
-        if is_paused {
-            self.insert_pause(lost_ms);
-        } else if !restarts.is_empty() {
-            self.insert_downtimes(&restarts, remote, lost_ms);
-        } else if !is_current && self.contact.remote.is_some() && lost_ms < -TOLERANCE_MS / 2 {
+        let own_ms = self.elapsed_ms() - self.contact.elapsed_ms;
+        let lost_ms = remote.ms_since(before) - own_ms;
+        let mut findings = Findings::default();
+
+        if let Some(&first_restart) = restarts.first() {
+            let (correction_ms, doubt_ms) = self.doubt_about(before, remote, first_restart);
+            let lost_ms = (lost_ms + correction_ms).max(0);
+            self.insert_downtimes(&restarts, lost_ms, doubt_ms);
+            self.insert_corrected_pause(before, first_restart, lost_ms);
+            findings.doubt_ms = doubt_ms;
+        } else if lost_ms > tolerance_ms(own_ms) {
+            // A remote that has restarted may have come back with a later time instead.
+            if !remote.continues(before) {
+                findings.doubt_ms = lost_ms;
+            }
+            self.insert_pause(lost_ms, findings.doubt_ms);
+            findings.paused_ms = Some(lost_ms);
+        } else if !is_current && lost_ms < -TOLERANCE_MS / 2 {
             // The reading is behind, and the next one would make that look like a pause.
-            return None;
+            return findings;
         }
 
         self.contact = self.contact_now(Some(remote));
-        is_paused.then_some(lost_ms)
+        findings
+    }
+
+    /// Takes the link's first reading. If the clocks differ, nothing shows whether one of them has
+    /// always been wrong or has lost time. So each record's own timestamp may be the true one.
+    fn meet_first(&mut self, restarts: &[usize], remote: Sighting) -> Findings {
+        if !restarts.is_empty() {
+            // The measure assumes that this cluster's clock was right when the link began.
+            let own_ms = self.elapsed_ms() - self.contact.elapsed_ms;
+            let lost_ms = remote.clock.wall_ms - self.wall_at_contact_ms() - own_ms;
+            self.insert_downtimes(restarts, lost_ms.max(0), lost_ms.abs());
+        }
+
+        let behind_ms = remote.clock.wall_ms - self.seen_ms;
+        let present_shift_ms = self.present.shift_ms;
+        for period in self.periods_mut() {
+            let moved_ms = behind_ms + period.shift_ms - present_shift_ms;
+            let doubt_ms = beyond_tolerance(moved_ms.abs(), 0);
+            period.uncertainty_ms = period.uncertainty_ms.max(doubt_ms);
+        }
+        self.begin_certain_period();
+
+        self.contact = self.contact_now(Some(remote));
+        Findings {
+            paused_ms: None,
+            doubt_ms: beyond_tolerance(behind_ms.abs(), 0),
+        }
     }
 
     /// Returns the time from a record's timestamp to the present. If several periods can have
@@ -298,12 +382,18 @@ impl ClockHistory {
             .or_else(|| nearest().next())
             .unwrap_or(&self.present);
 
-        let uncertainty_ms = nearest()
+        let mut uncertainty_ms = nearest()
             .map(|period| (period.shift_ms - chosen.shift_ms).abs() + period.uncertainty_ms)
-            .max();
+            .max()
+            .unwrap_or(0);
+        // The clock of a run that the history has missed can have shown any time.
+        if chosen.cause == Cause::Restarts {
+            uncertainty_ms = uncertainty_ms.saturating_add(least_distance_ms.unwrap_or(0));
+        }
+
         LocalAge {
             ms: (self.elapsed_ms() - chosen.shift_ms).saturating_sub(timestamp_ms),
-            uncertainty_ms: uncertainty_ms.unwrap_or(0),
+            uncertainty_ms,
         }
     }
 
@@ -329,9 +419,8 @@ impl ClockHistory {
     }
 
     /// Moves the runs that begin at the periods `restarts`, so that `lost_ms` lies between them.
-    fn insert_downtimes(&mut self, restarts: &[usize], remote: Sighting, lost_ms: i64) {
-        let (correction_ms, earlier_uncertainty_ms) = self.doubt_about(remote, lost_ms);
-        let lost_ms = (lost_ms + correction_ms).max(0);
+    /// That sum may be wrong by `doubt_ms`.
+    fn insert_downtimes(&mut self, restarts: &[usize], lost_ms: i64, doubt_ms: i64) {
         let shift_at_contact_ms = self.contact.elapsed_ms - self.wall_at_contact_ms();
         let true_shift_ms = match self.contact.remote {
             Some(before) => self.contact.elapsed_ms - before.clock.wall_ms,
@@ -363,39 +452,67 @@ impl ClockHistory {
 
         let (earlier, last_run) = periods.split_at_mut(restarts.last().copied().unwrap_or(0));
         for period in earlier {
-            period.uncertainty_ms += earlier_uncertainty_ms;
+            period.uncertainty_ms += doubt_ms;
         }
         for period in last_run {
             period.shift_ms += lost_ms;
         }
     }
 
-    /// Judges the remote's measure `lost_ms` of this cluster's downtime. Returns the time to add to
-    /// it, and the uncertainty of the sum.
-    fn doubt_about(&self, remote: Sighting, lost_ms: i64) -> (i64, i64) {
-        let Some(before) = self.contact.remote else {
-            // The measure assumes that this cluster's clock was right when the link began.
-            return (0, lost_ms.abs());
-        };
+    /// Judges the remote's measure of the time since `before`, in which this cluster has restarted.
+    /// Returns the time to add to it, and the uncertainty of the sum.
+    fn doubt_about(&self, before: Sighting, remote: Sighting, first_restart: usize) -> (i64, i64) {
+        let measured_ms = remote.ms_since(before);
+        let by_own_wall_ms =
+            self.seen_ms - (self.contact.elapsed_ms - self.shift_before(first_restart));
+        let ahead_ms = self.seen_ms - remote.clock.wall_ms;
+
         if remote.continues(before) {
-            return (0, 0);
+            // The remote's machine may have been paused, which either wall clock can show. But if the
+            // two agree, this cluster's has only been set right.
+            let mut longest_ms = remote.clock.wall_ms - before.clock.wall_ms;
+            if ahead_ms.abs() > TOLERANCE_MS {
+                longest_ms = longest_ms.max(by_own_wall_ms);
+            }
+            return (0, beyond_tolerance(longest_ms - measured_ms, measured_ms));
         }
 
         // A remote that has restarted and fallen behind this cluster has probably lost time itself.
-        let behind_ms = self.seen_ms - remote.clock.wall_ms;
-        let behind_before_ms = self.wall_at_contact_ms() - before.clock.wall_ms;
-        let fallen_ms = behind_ms.min(behind_ms - behind_before_ms);
-        if fallen_ms > tolerance_ms(remote.ms_since(before).max(0)) {
-            (fallen_ms, fallen_ms)
-        } else {
-            // A remote that has seen less time than this cluster has run has lost some for certain.
-            (0, (-lost_ms - TOLERANCE_MS).max(0))
+        let ahead_before_ms = self.wall_at_contact_ms() - before.clock.wall_ms;
+        let fallen_ms = beyond_tolerance(ahead_ms.min(ahead_ms - ahead_before_ms), measured_ms);
+
+        // Otherwise either end may have come back with another time. A remote that has seen less time
+        // than this cluster has run has lost some for certain.
+        let own_ms = self.elapsed_ms() - self.contact.elapsed_ms;
+        let apart_ms = (by_own_wall_ms - measured_ms - fallen_ms)
+            .abs()
+            .max(own_ms - measured_ms);
+        let doubt_ms = fallen_ms.max(beyond_tolerance(apart_ms, measured_ms));
+        (fallen_ms, doubt_ms)
+    }
+
+    /// Moves a part of the downtime `lost_ms` into the run of the last contact, if a time service has
+    /// made up for a pause there: by a step beyond the error that the clock had at the contact.
+    fn insert_corrected_pause(&mut self, before: Sighting, first_restart: usize, lost_ms: i64) {
+        let wall_at_contact_ms = self.wall_at_contact_ms();
+        let stepped_ms =
+            self.contact.elapsed_ms - wall_at_contact_ms - self.shift_before(first_restart);
+        let behind_ms = (before.clock.wall_ms - wall_at_contact_ms).max(0);
+        let paused_ms = beyond_tolerance((stepped_ms - behind_ms).min(lost_ms), 0);
+
+        let contact = self.contact.period;
+        let run = self.periods_mut().enumerate().take(first_restart);
+        for (index, period) in run.skip(contact) {
+            period.uncertainty_ms += paused_ms;
+            if index > contact {
+                period.shift_ms += paused_ms;
+            }
         }
     }
 
     /// Inserts a pause at an unknown moment since the last contact. The records of that time are
-    /// dated as if they followed the pause.
-    fn insert_pause(&mut self, paused_ms: i64) {
+    /// dated as if they followed the pause. The earlier ones become uncertain by `doubt_ms`.
+    fn insert_pause(&mut self, paused_ms: i64, doubt_ms: i64) {
         let index = self.contact.period;
         let split_ms = self.wall_at_contact_ms();
         let period = match self.past.get_mut(index) {
@@ -410,12 +527,22 @@ impl ClockHistory {
         period.from_ms = split_ms;
         self.past.insert(index, (before, split_ms - 1));
 
+        for period in self.periods_mut().take(index + 1) {
+            period.uncertainty_ms += doubt_ms;
+        }
         for period in self.periods_mut().skip(index + 1) {
             period.shift_ms += paused_ms;
             period.uncertainty_ms += paused_ms;
         }
-        let after = Period::new(Cause::Other, self.seen_ms, self.present.shift_ms);
-        self.begin(self.seen_ms - 1, after);
+        self.begin_certain_period();
+    }
+
+    /// Keeps the uncertainty of the present period from the records that follow a contact.
+    fn begin_certain_period(&mut self) {
+        if self.present.uncertainty_ms > 0 {
+            let next = Period::new(Cause::Other, self.seen_ms, self.present.shift_ms);
+            self.begin(self.seen_ms - 1, next);
+        }
     }
 
     /// Ends the present period with the timestamp `to_ms`, and begins `next`.
@@ -454,6 +581,12 @@ impl ClockHistory {
 
     fn elapsed_ms(&self) -> i64 {
         self.seen_ms + self.present.shift_ms
+    }
+
+    /// The shift of the period that precedes the one at `index`.
+    fn shift_before(&self, index: usize) -> i64 {
+        let period = self.periods().take(index).last();
+        period.unwrap_or(&self.present).shift_ms
     }
 
     fn wall_at_contact_ms(&self) -> i64 {

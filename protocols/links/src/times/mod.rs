@@ -68,6 +68,8 @@ struct TimesState {
     untracked: BTreeSet<PartitionId>,
     /// The partitions in which the end of the cluster's previous run is not known yet.
     unsealed: BTreeSet<PartitionId>,
+    /// The brokers of the checkpoint, if the cluster has had further runs between theirs and this one.
+    before_missed_runs: Option<Vec<Member>>,
 }
 
 fn running_brokers(image: &Image) -> Vec<Member> {
@@ -96,6 +98,38 @@ fn start_of_leadership(image: &Image, id: PartitionId) -> Option<Offset> {
         .take_while(|segment| segment.epoch >= since)
         .last()?;
     Some(first.base)
+}
+
+/// Returns the number of times that `member`'s broker had started again since `known`.
+fn starts_since(known: &[Member], member: Member) -> u64 {
+    known
+        .iter()
+        .find(|before| before.broker == member.broker)
+        .map_or(0, |before| {
+            member.incarnation.0.saturating_sub(before.incarnation.0)
+        })
+}
+
+/// Returns the offset from which later incarnations than the `known` ones have led a partition.
+fn end_of_known_run(image: &Image, id: PartitionId, known: &[Member]) -> Option<Offset> {
+    let first = image
+        .partition(id)?
+        .segments
+        .iter()
+        .find(|segment| starts_since(known, segment.leader_member()) > 0)?;
+    Some(first.base)
+}
+
+/// Returns the highest timestamp in the sealed segments of the link's partitions.
+fn latest_sealed_ms(image: &Image, selection: &Selection) -> i64 {
+    selection
+        .partitions(image)
+        .into_iter()
+        .filter_map(|(id, ..)| image.partition(id))
+        .flat_map(|record| &record.segments)
+        .map(|segment| segment.max_timestamp.0)
+        .max()
+        .unwrap_or(0)
 }
 
 // === impl StoredTimes ===
@@ -128,14 +162,23 @@ impl Times {
         }
 
         let mut unsealed = BTreeSet::new();
+        let mut before_missed_runs = None;
         let (history, remote_losses) = match checkpoint.times.clone() {
-            None => (ClockHistory::new(&time), RemoteLosses::default()),
+            None => (
+                ClockHistory::new(&time, latest_sealed_ms(&image, selection)),
+                RemoteLosses::default(),
+            ),
             Some(mut stored) => {
                 let running = running_brokers(&image);
                 if !stored.brokers.iter().any(|member| running.contains(member)) {
                     let uptime_ms = ClockReading::now(env).uptime_ms;
-                    stored.history.restart(&time, uptime_ms);
+                    let has_missed_runs = running
+                        .iter()
+                        .any(|member| starts_since(&stored.brokers, *member) > 1);
+                    stored.history.restart(&time, uptime_ms, has_missed_runs);
+
                     unsealed.extend(tracked_from.keys());
+                    before_missed_runs = has_missed_runs.then_some(stored.brokers);
                 }
                 (stored.history, stored.remote_losses)
             }
@@ -147,6 +190,7 @@ impl Times {
             tracked_from,
             untracked,
             unsealed,
+            before_missed_runs,
         }))
     }
 
@@ -161,7 +205,12 @@ impl Times {
                 let Some(end) = start_of_leadership(&image, *id) else {
                     return image.partition(*id).is_some();
                 };
-                state.history.end_previous_run(*id, end);
+
+                state.history.end_run_before(0, *id, end);
+                if let Some(known) = &state.before_missed_runs {
+                    let known_end = end_of_known_run(&image, *id, known).unwrap_or(end);
+                    state.history.end_run_before(1, *id, known_end.min(end));
+                }
                 false
             });
         }
@@ -170,6 +219,9 @@ impl Times {
             let image = selection.node.image();
             let mut ends = feeds.ends();
             ends.retain(|id, _| state.untracked.remove(id));
+            for (id, end) in &ends {
+                state.history.include_older_records(*id, *end);
+            }
             state.tracked_from.append(&mut ends);
             state.untracked.retain(|id| image.partition(*id).is_some());
         }
@@ -202,7 +254,9 @@ impl Times {
                 .compare(before, sighting, elapsed_ms, trip);
         }
 
-        if let Some(paused_ms) = state.history.meet(sighting, is_current) {
+        let findings = state.history.meet(sighting, is_current);
+        state.remote_losses.doubt(clock, findings.doubt_ms);
+        if let Some(paused_ms) = findings.paused_ms {
             tracing::warn!(
                 link,
                 paused_seconds = paused_ms / 1000,

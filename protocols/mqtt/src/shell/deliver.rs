@@ -2,7 +2,7 @@
 //!
 //! The receivers of a message share its encoded properties, and a large payload.
 
-use mainstem_broker::{Delivery, MountPoint, has_control_character};
+use mainstem_broker::{Delivery, Image, MountPoint, has_control_character};
 use mainstem_env::Env;
 
 use super::{aliases::Aliases, convert, mount, output::Output};
@@ -38,7 +38,7 @@ impl Unsent {
     }
 }
 
-/// Appends the PUBLISH to `output`. A link gets the message with a stamp.
+/// Appends the PUBLISH to `output`. A link gets the message with a stamp, which needs the image.
 ///
 /// A message that an earlier connection has sent is resent even if it has expired, because the
 /// client may have it and wait for the rest of the exchange.
@@ -47,7 +47,7 @@ pub(crate) fn write(
     peer: &Peer,
     mount_point: Option<&MountPoint>,
     aliases: Option<&mut Aliases>,
-    is_link: bool,
+    image_for_link: Option<&Image>,
     env: &Env,
     output: &mut Output,
 ) -> Result<(), Unsent> {
@@ -68,9 +68,9 @@ pub(crate) fn write(
         topic = mount_point.strip(topic).ok_or(Unsent::MountPoint)?;
         own_properties = mount::own_properties(mount_point, message);
     }
-    if is_link {
-        let age = link::LocalAge::by_clock(message, &env.timeline());
-        let stamp = link::Stamp::new(message, age, env.uptime());
+    if let Some(image) = image_for_link {
+        let is_earlier = send.delivery.is_of_earlier_run(image);
+        let stamp = link::Stamp::by_clock(message, is_earlier, &env.timeline(), env.uptime());
         let plain = own_properties.unwrap_or_else(|| convert::properties_down(&message.properties));
         own_properties = Some(link::stamped(&plain, stamp));
     }

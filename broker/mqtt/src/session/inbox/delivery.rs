@@ -5,6 +5,7 @@ use std::{num::NonZeroU64, sync::Arc};
 
 use mainstem_broker_follower::Record;
 use mainstem_broker_mapping::{Message, QoS};
+use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId};
 
 use super::payloads::PayloadCharge;
@@ -92,6 +93,21 @@ impl Delivery {
     /// a payload keeps the charge with it, and does not charge the payload again.
     pub fn payload_charge(&self) -> Option<&PayloadCharge> {
         self.charge.as_ref()
+    }
+
+    /// Whether the broker that stored the record has restarted since. Also true for a record that
+    /// is older than the partition's segments.
+    pub fn is_of_earlier_run(&self, image: &Image) -> bool {
+        let Some(partition) = image.partition(self.token.partition) else {
+            return false;
+        };
+
+        let segments = &partition.segments;
+        let found = segments.binary_search_by(|segment| segment.base.cmp(&self.token.offset));
+        let place = found.map_or_else(|next| next.checked_sub(1), Some);
+        place
+            .and_then(|place| segments.get(place))
+            .is_none_or(|segment| !image.is_current(segment.leader_member()))
     }
 }
 

@@ -30,7 +30,7 @@ struct Site {
 impl Site {
     fn new(ahead_ms: i64) -> Self {
         Self {
-            history: ClockHistory::new(&Timeline::at(T + ahead_ms)),
+            history: ClockHistory::new(&Timeline::at(T + ahead_ms), 0),
             true_ms: T,
             ahead_ms,
             steps: Vec::new(),
@@ -72,8 +72,45 @@ impl Site {
     fn cut_power(&mut self, lost_ms: i64) {
         self.true_ms += HOUR;
         self.ahead_ms -= lost_ms;
-        self.history.restart(&self.time(), 0);
-        self.history.end_previous_run(PARTITION, self.end());
+        self.history.restart(&self.time(), 0, false);
+        self.history.end_run_before(0, PARTITION, self.end());
+    }
+
+    /// As two power cuts, between which the box stores a record and the link no checkpoint.
+    fn flicker(&mut self, lost_ms: i64) {
+        let known_end = self.end();
+        self.true_ms += HOUR;
+        self.ahead_ms -= lost_ms;
+        self.records.push((self.time().now_ms(), self.true_ms));
+
+        self.true_ms += HOUR;
+        self.ahead_ms -= lost_ms;
+        self.history.restart(&self.time(), 0, true);
+        self.history.end_run_before(0, PARTITION, self.end());
+        self.history.end_run_before(1, PARTITION, known_end);
+    }
+
+    fn pause(&mut self) {
+        self.true_ms += HOUR;
+        self.ahead_ms -= HOUR;
+    }
+
+    /// The remote's uptime and clock lose half an hour.
+    fn pause_remote(&mut self) {
+        self.remote_started_ms += HOUR / 2;
+        self.remote_ahead_ms -= HOUR / 2;
+    }
+
+    fn restart_remote(&mut self, ahead_ms: i64) {
+        self.remote_started_ms = self.true_ms;
+        self.remote_ahead_ms = ahead_ms;
+    }
+
+    /// Replaces the link by a new one.
+    fn add_link(&mut self) {
+        let latest_ms = self.records.iter().map(|(timestamp_ms, _)| *timestamp_ms);
+        self.history = ClockHistory::new(&self.time(), latest_ms.max().unwrap());
+        self.history.include_older_records(PARTITION, self.end());
     }
 
     fn set_clock(&mut self) {
@@ -133,11 +170,13 @@ fn one_power_cut_misdates_nothing_whatever_the_clock_shows_at_the_boot() {
                 site.set_clock();
             }
             site.read();
-            assert_eq!(site.uncertain(unsent), CERTAIN, "{lost_ms} {is_set}");
+            // A clock that boots ahead looks like a pause of the remote.
+            let uncertain: &[i64] = if lost_ms < 0 && !is_set { &[0] } else { &[] };
+            assert_eq!(site.uncertain(unsent), uncertain, "{lost_ms} {is_set}");
 
             site.set_clock();
             site.read();
-            assert_eq!(site.uncertain(unsent), CERTAIN, "{lost_ms} {is_set}");
+            assert_eq!(site.uncertain(unsent), uncertain, "{lost_ms} {is_set}");
         }
     }
 }
@@ -173,8 +212,7 @@ fn a_pause_makes_the_records_between_two_contacts_uncertain() {
     site.read();
     site.meet();
     site.read();
-    site.true_ms += HOUR;
-    site.ahead_ms -= HOUR;
+    site.pause();
     site.read();
     site.meet();
     site.read();
@@ -193,32 +231,123 @@ fn a_reading_that_has_waited_on_the_line_is_not_taken_for_a_pause() {
 }
 
 #[test]
-fn the_runs_before_the_first_contact_are_uncertain() {
+fn what_precedes_the_first_contact_is_uncertain_if_the_clock_has_lost_time() {
     let mut site = Site::new(0);
     site.read();
     site.cut_power(HOUR);
     site.read();
-    assert_eq!(site.uncertain(unsent), [0]);
-}
-
-#[test]
-fn a_step_of_the_remotes_clock_changes_nothing() {
-    let mut site = Site::connected(0);
+    site.meet();
     site.read();
-    site.cut_power(HOUR);
-    site.remote_ahead_ms = 9 * HOUR;
-    site.remote_stepped_ms = 9 * HOUR;
+    assert_eq!(site.uncertain(unsent), [0, 1]);
+
+    let mut site = Site::new(0);
+    site.read();
+    site.pause();
+    assert_eq!(site.uncertain(unsent), [0]);
+
+    let mut site = Site::new(0);
+    site.read();
     assert_eq!(site.uncertain(unsent), CERTAIN);
 }
 
 #[test]
-fn a_remote_that_has_lost_time_itself_is_not_believed() {
+fn a_power_cut_before_the_link_was_added_misdates_nothing_unmarked() {
+    for lost_ms in [0, HOUR, HOUR + 10 * MINUTE, T - HOUR] {
+        for is_set in [false, true] {
+            for place_of in [unsent, |_| Place::Unknown] {
+                let mut site = Site::new(0);
+                site.read();
+                site.cut_power(lost_ms);
+                if is_set {
+                    site.set_clock();
+                }
+
+                site.add_link();
+                site.meet();
+                site.run(HOUR);
+                let uncertain = site.uncertain(place_of);
+                assert!(lost_ms > 0 || uncertain.is_empty(), "{is_set}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_run_that_the_link_has_missed_is_uncertain() {
+    for lost_ms in [0, HOUR, 3 * HOUR] {
+        let mut site = Site::connected(0);
+        site.read();
+        site.flicker(lost_ms);
+        site.read();
+        assert_eq!(site.uncertain(unsent), [1], "{lost_ms}");
+    }
+}
+
+#[test]
+fn a_pause_that_a_step_has_shown_is_not_taken_for_the_downtime_after_it() {
     let mut site = Site::connected(0);
     site.read();
+    site.pause();
+    site.read();
+    site.set_clock();
+    site.read();
     site.cut_power(0);
-    site.remote_started_ms = site.true_ms;
-    site.remote_ahead_ms = -HOUR;
-    assert_eq!(site.uncertain(unsent), [0]);
+    site.read();
+    assert_eq!(site.uncertain(unsent), [0, 1, 2]);
+}
+
+#[test]
+fn a_pause_of_the_remote_during_a_power_cut_makes_the_downtime_uncertain() {
+    for (lost_ms, is_remote_set) in [(0, false), (0, true), (HOUR, true)] {
+        let mut site = Site::connected(0);
+        site.read();
+        site.cut_power(lost_ms);
+        site.pause_remote();
+        if is_remote_set {
+            site.remote_ahead_ms = 0;
+            site.remote_stepped_ms = HOUR / 2;
+        }
+        site.read();
+        assert_eq!(site.uncertain(unsent), [0], "{lost_ms} {is_remote_set}");
+    }
+}
+
+#[test]
+fn after_a_restart_of_both_ends_only_clocks_that_agree_are_certain() {
+    for lost_ms in [0, HOUR] {
+        for remote_ahead_ms in [0, HOUR / 2, -HOUR / 2] {
+            if lost_ms != 0 && remote_ahead_ms != 0 {
+                continue;
+            }
+
+            let mut site = Site::connected(0);
+            site.read();
+            site.cut_power(lost_ms);
+            site.restart_remote(remote_ahead_ms);
+            let is_certain = site.uncertain(unsent).is_empty();
+            assert_eq!(is_certain, lost_ms == 0 && remote_ahead_ms == 0);
+        }
+    }
+}
+
+#[test]
+fn a_remote_that_comes_back_with_a_later_time_ages_nothing_unmarked() {
+    let mut site = Site::connected(0);
+    site.read();
+    site.meet();
+    site.read();
+    site.restart_remote(HOUR);
+    assert_eq!(site.uncertain(unsent), [0, 1]);
+}
+
+#[test]
+fn a_step_back_of_the_remotes_clock_changes_nothing() {
+    let mut site = Site::connected(0);
+    site.read();
+    site.cut_power(HOUR);
+    site.remote_ahead_ms = -HOUR / 2;
+    site.remote_stepped_ms = -HOUR / 2;
+    assert_eq!(site.uncertain(unsent), CERTAIN);
 }
 
 #[test]
@@ -237,6 +366,7 @@ fn any_sequence_of_power_cuts_keeps_the_history_small_and_the_ages_within_their_
                 12..15 => site.cut_power(site.ahead_ms),
                 15..21 if site.ahead_ms != 0 => site.set_clock(),
                 21 => site.meet(),
+                22 => site.flicker(HOUR),
                 _ => site.read(),
             }
             assert!(site.history.past.len() < PERIODS_MAX);

@@ -156,12 +156,13 @@ impl Shell<'_> {
         let env = &self.context.env;
         let aliases = self.aliases.as_deref_mut();
         let mount_point = self.session.mount_point();
+        let image_for_link = self.link.as_ref().map(|_| self.context.broker.image());
         match deliver::write(
             message,
             &self.peer,
             mount_point,
             aliases,
-            self.link.is_some(),
+            image_for_link.as_deref(),
             env,
             &mut self.output,
         ) {
