@@ -47,9 +47,6 @@ pub(super) async fn start_log(
 /// Applies the current feature level and `producer.id.expiration.ms` to the log.
 pub(super) fn apply_metadata(log: &Log, config: &Config, metadata: &Metadata) {
     let image = metadata.image();
-    if image.feature_level >= FeatureLevel::V4 {
-        log.allow_checkpoint_updates();
-    }
     if image.feature_level >= FeatureLevel::V8 {
         log.allow_dated_points();
         log.allow_overlapping_syncs();

@@ -224,11 +224,12 @@ impl Node {
             let cluster = Cluster::start(&deps).await?;
             let peers = cluster.as_ref().map(|cluster| cluster.peers.clone());
             let timekeeper = Timekeeper::new(&deps.env, peers.clone());
+            // This also waits for the lowest feature level at which the rest may write anything.
             let metadata = start_metadata(&deps, cluster.as_ref()).await?;
             (deps.on_step)("comparing clocks: needs a majority of voters");
             let wait = Duration::from_millis(deps.config.storage.retention_check_ms);
             deps.env.clock = timekeeper.start(&metadata, &deps.registry, wait).await?;
-            (deps.on_step)("enabling security: needs a metadata leader, and every node upgraded");
+            (deps.on_step)("enabling security: needs a metadata leader");
             reconcile_setting(&deps.env, &deps.config, &metadata).await?;
             let ticket_keys = ClusterTicketKeys::start(&deps, peers.as_ref(), &metadata);
             (deps.on_step)("recovering the log");

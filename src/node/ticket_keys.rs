@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use mainstem_config::ClusterTls;
 use mainstem_env::{BoxFuture, Env};
-use mainstem_metadata::{FeatureLevel, Metadata};
+use mainstem_metadata::Metadata;
 use mainstem_net::TicketKeys;
 use mainstem_peers::{Handler, PeerIdentity, Peers, Rejection, Service};
 use mainstem_record::BrokerId;
@@ -132,7 +132,7 @@ impl Exchange {
     }
 
     async fn call_voters(&self) {
-        if !self.is_serving || self.metadata.image().feature_level < FeatureLevel::V5 {
+        if !self.is_serving {
             return;
         }
         let mut calls = Vec::new();

@@ -6,12 +6,28 @@
 //! reached that level. The metadata leader raises the level when every member of the quorum
 //! supports the new level, and from then on rejects nodes that do not. The level never decreases. A
 //! node can hold the level back with `mainstem.feature.level.max`.
+//!
+//! The metadata service finishes its start only at [`FeatureLevel::FLOOR`] or above, so no other
+//! crate checks for a lower level. In this crate, old entries still replay at their own level.
 
 use serde::{Deserialize, Serialize};
+
+/// The ways in which an operator brings a cluster to [`FeatureLevel::FLOOR`].
+pub(crate) const FLOOR_REMEDY: &str = "upgrade every node to 0.7.0 first and remove a lower \
+     mainstem.feature.level.max, or stop all nodes and upgrade them together";
 
 /// A set of formats and features. Each level includes all lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FeatureLevel(pub u16);
+
+/// Returns the reason why this node does not start beside `node`, which has reported `level`.
+pub(crate) fn below_floor(node: u64, level: FeatureLevel) -> String {
+    format!(
+        "this release needs feature level {}, but node {node} supports or allows only level \
+         {level}; {FLOOR_REMEDY}",
+        FeatureLevel::FLOOR
+    )
+}
 
 // === impl FeatureLevel ===
 
@@ -34,6 +50,8 @@ impl FeatureLevel {
     pub const V8: Self = Self(8);
     /// The highest level that this build supports.
     pub const LATEST: Self = Self::V8;
+    /// The lowest level at which this build serves, which is that of the last release.
+    pub const FLOOR: Self = Self::V7;
 
     /// The format number of this level's metadata commands and snapshots.
     pub(crate) const fn metadata_format(self) -> u16 {

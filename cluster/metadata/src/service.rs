@@ -93,8 +93,8 @@ pub struct Metadata {
 
 impl Metadata {
     /// Starts a single-node service: opens or creates the store, and resumes or initialises a
-    /// quorum of one. Returns once this node leads, every committed entry is applied and the
-    /// cluster has an id.
+    /// quorum of one. Returns once this node leads, every committed entry is applied, and the
+    /// cluster has an id and has reached [`FeatureLevel::FLOOR`].
     ///
     /// # Errors
     /// Fails if the data directory belongs to another node, is corrupt or is incomplete. The error
@@ -108,12 +108,12 @@ impl Metadata {
 
     /// Starts the service on a node with inter-node connections. On the first start, the node
     /// bootstraps a cluster together with its seeds, or joins a seed's cluster. Returns once a
-    /// leader is known, every committed entry is applied and the cluster has an id, however long
-    /// the other nodes take.
+    /// leader is known, every committed entry is applied, and the cluster has an id and has
+    /// reached [`FeatureLevel::FLOOR`], however long the other nodes take.
     ///
     /// # Errors
     /// Fails like [`Self::start`], or with [`MetadataError::Rejected`] if the seeds or the cluster
-    /// reject this node permanently.
+    /// reject this node permanently, or if a member keeps the cluster below the floor.
     pub fn start_in_cluster(
         env: Env,
         options: MetadataOptions,
@@ -275,7 +275,7 @@ impl Metadata {
 
     /// Brings the image up to date with everything that was committed before this start, by
     /// applying a command that follows all earlier ones. Also sets the cluster's id if there is
-    /// none.
+    /// none, and waits for [`FeatureLevel::FLOOR`].
     async fn settle(
         &self,
         env: &Env,
@@ -311,8 +311,7 @@ impl Metadata {
         {
             hub.check_seeds().await?;
         }
-        log.start_upgrading().await;
-        Ok(())
+        Box::pin(log.start_upgrading()).await
     }
 
     /// Proposes `command` until it is applied. In a cluster, other nodes may have to start first.

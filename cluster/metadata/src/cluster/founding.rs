@@ -6,7 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Hello, Standing};
-use crate::raft::{NodeId, QuorumNode};
+use crate::{
+    FeatureLevel,
+    feature_level::{FLOOR_REMEDY, below_floor},
+    raft::{NodeId, QuorumNode},
+};
 
 /// A seed's answer, or the reason why the seed could not be asked.
 pub(super) type SeedAnswer = Result<Hello, SeedError>;
@@ -100,6 +104,9 @@ pub(super) fn duplicate(node: NodeId) -> String {
 
 /// Returns the step to take if a seed already belongs to a cluster. An existing cluster is always
 /// joined, never bootstrapped again.
+///
+/// A cluster is joined only once it has reached the floor. In an older one this node could not
+/// serve, and would stay behind as a dead member.
 pub(super) fn standing_cluster(said: &BTreeMap<String, SeedAnswer>) -> Option<BootstrapStep> {
     let members: Vec<(&String, &String)> = said
         .iter()
@@ -112,14 +119,36 @@ pub(super) fn standing_cluster(said: &BTreeMap<String, SeedAnswer>) -> Option<Bo
         })
         .collect();
     let clusters: BTreeSet<&String> = members.iter().map(|(_, cluster_id)| *cluster_id).collect();
-    match members.first() {
-        Some(_) if clusters.len() > 1 => Some(BootstrapStep::Reject(format!(
+    if clusters.len() > 1 {
+        return Some(BootstrapStep::Reject(format!(
             "the seeds belong to different clusters: {}",
             list(members.iter().map(|(seed, id)| format!("{seed} to {id}")))
-        ))),
-        Some((seed, _)) => Some(BootstrapStep::Join((*seed).clone())),
-        None => None,
+        )));
     }
+
+    let is_at_floor = |hello: &Hello| hello.cluster_level >= FeatureLevel::FLOOR;
+    for (seed, _) in &members {
+        if said[*seed].as_ref().is_ok_and(is_at_floor) {
+            return Some(BootstrapStep::Join((*seed).clone()));
+        }
+    }
+
+    // A seed that is starting does not know the level of its cluster yet.
+    let outdated = said.values().flatten().find(|hello| {
+        hello.feature_level < FeatureLevel::FLOOR && hello.standing != Standing::Starting
+    });
+    if let Some(hello) = outdated {
+        let why = below_floor(hello.node, hello.feature_level);
+        return Some(BootstrapStep::Reject(why));
+    }
+
+    if members.is_empty() {
+        return None;
+    }
+    Some(BootstrapStep::Wait(format!(
+        "the cluster has not reached feature level {}; if this lasts, {FLOOR_REMEDY}",
+        FeatureLevel::FLOOR
+    )))
 }
 
 /// Returns the configuration conflict that prevents a bootstrap, if there is one.
@@ -189,8 +218,19 @@ mod tests {
             },
             seeds: SEEDS.map(str::to_owned).to_vec(),
             standing: Standing::Blank,
-            feature_level: crate::FeatureLevel::LATEST,
-            cluster_level: crate::FeatureLevel::V1,
+            feature_level: FeatureLevel::LATEST,
+            cluster_level: FeatureLevel::V1,
+        }
+    }
+
+    fn member(id: NodeId, cluster: &str) -> Hello {
+        Hello {
+            standing: Standing::Member {
+                cluster_id: cluster.to_owned(),
+            },
+            seeds: Vec::new(),
+            cluster_level: FeatureLevel::FLOOR,
+            ..node(id)
         }
     }
 
@@ -251,13 +291,6 @@ mod tests {
 
     #[test]
     fn a_cluster_that_stands_is_joined_whoever_is_missing() {
-        let member = |id: NodeId, cluster: &str| Hello {
-            standing: Standing::Member {
-                cluster_id: cluster.to_owned(),
-            },
-            seeds: Vec::new(),
-            ..node(id)
-        };
         let away = || Err(SeedError::Unreachable("refused".to_owned()));
         let step = next(
             &node(1),
@@ -270,6 +303,32 @@ mod tests {
             Ok(member(3, "C")),
         ]);
         assert!(rejection(next(&node(1), &two)).contains("different clusters"));
+    }
+
+    #[test]
+    fn a_cluster_is_joined_only_at_the_floor() {
+        let step = |second: Hello, third: Hello| {
+            let answers = [Err(SeedError::Myself), Ok(second), Ok(third)];
+            next(&node(1), &said(answers))
+        };
+        let rising = |id: NodeId| Hello {
+            cluster_level: FeatureLevel::V1,
+            ..member(id, "C")
+        };
+        let old = |hello: Hello| Hello {
+            feature_level: FeatureLevel::V1,
+            ..hello
+        };
+
+        assert!(matches!(step(rising(2), rising(3)), BootstrapStep::Wait(_)));
+        assert!(rejection(step(rising(2), old(rising(3)))).contains("node 3 supports"));
+        assert!(rejection(step(old(node(2)), node(3))).contains("node 2 supports"));
+
+        // The cluster has passed over node 2.
+        assert_eq!(
+            step(old(rising(2)), member(3, "C")),
+            BootstrapStep::Join("c:1".to_owned())
+        );
     }
 
     #[test]

@@ -3,10 +3,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::founding::{BootstrapStep, SeedAnswer, SeedError, duplicate, standing_cluster};
-use crate::{FeatureLevel, raft::NodeId};
+use crate::raft::NodeId;
 
-/// The time that a gateway waits for the connections of another process with the same id to close,
-/// and for a new cluster to raise its feature level. Connections to a dead host close after 3 s.
+/// The time that a gateway waits for the connections of another process with the same id to close.
+/// Connections to a dead host close after 3 s.
 const PATIENCE: Duration = Duration::from_secs(6);
 
 /// The gateway settings of the metadata service.
@@ -47,14 +47,7 @@ impl ObstacleTimer {
         said: &BTreeMap<String, SeedAnswer>,
         now: Duration,
     ) -> BootstrapStep {
-        let answers = said.values().flatten();
-        let level = answers.map(|hello| hello.cluster_level).max();
         let step = match standing_cluster(said) {
-            Some(BootstrapStep::Join(_)) if level < Some(FeatureLevel::V2) => {
-                let why = "gateways need feature level 2, but the cluster is at level 1; upgrade \
-                           all of its nodes first";
-                return self.endure(why.to_owned(), now);
-            }
             Some(step) => step,
             None => match (rejection(said), contest(node, said)) {
                 (Some(why), _) => BootstrapStep::Reject(why),
@@ -124,6 +117,7 @@ fn waiting(said: &BTreeMap<String, SeedAnswer>) -> String {
 mod tests {
     use super::*;
     use crate::{
+        FeatureLevel,
         cluster::{Hello, Standing},
         raft::QuorumNode,
     };
@@ -153,13 +147,14 @@ mod tests {
 
     #[test]
     fn a_gateway_joins_a_cluster_and_waits_while_there_is_none() {
-        let joins = steps(member(FeatureLevel::V2));
+        let joins = steps(member(FeatureLevel::FLOOR));
         assert!(matches!(
             joins,
             [BootstrapStep::Join(_), BootstrapStep::Join(_)]
         ));
         let down = Err(SeedError::Unreachable("down".to_owned()));
-        for answer in [seed(Standing::Blank, FeatureLevel::V1), down] {
+        let blank = seed(Standing::Blank, FeatureLevel::V1);
+        for answer in [blank, member(FeatureLevel::V1), down] {
             assert!(matches!(
                 steps(answer),
                 [BootstrapStep::Wait(_), BootstrapStep::Wait(_)]
@@ -172,12 +167,10 @@ mod tests {
     }
 
     #[test]
-    fn a_low_feature_level_and_a_used_id_become_errors() {
-        for answer in [member(FeatureLevel::V1), Err(SeedError::Duplicate)] {
-            assert!(matches!(
-                steps(answer),
-                [BootstrapStep::Wait(_), BootstrapStep::Reject(_)]
-            ));
-        }
+    fn a_used_id_becomes_an_error() {
+        assert!(matches!(
+            steps(Err(SeedError::Duplicate)),
+            [BootstrapStep::Wait(_), BootstrapStep::Reject(_)]
+        ));
     }
 }

@@ -21,10 +21,7 @@ use super::{
     network::broker,
     node::{PROPOSE_MAX, Proposed},
 };
-use crate::{
-    FeatureLevel,
-    command::{Command, Envelope},
-};
+use crate::command::{Command, Envelope};
 
 /// The time for which a fenced gateway may leave Raft's heartbeats unanswered and remain a learner.
 const FENCED_SILENCE_MAX: Duration = Duration::from_secs(1);
@@ -75,15 +72,9 @@ impl GatewayAbsences {
 // === impl RaftLog ===
 
 impl RaftLog {
-    /// Rejects a node whose id the image has with another role, and defers a gateway until every
-    /// member can read its registration.
+    /// Rejects a node whose id the image has with another role.
     pub(super) fn role_objection(&self, request: &JoinRequest) -> Option<JoinAnswer> {
         let image = self.published.image();
-        if request.me.gateway && image.feature_level < FeatureLevel::V2 {
-            return Some(JoinAnswer::Later(
-                "gateways need feature level 2".to_owned(),
-            ));
-        }
         let is_of_gateway = image.brokers.get(&broker(request.node))?.roles.gateway;
         (is_of_gateway != request.me.gateway)
             .then(|| JoinAnswer::Refused(role_conflict(request.node, is_of_gateway)))

@@ -30,7 +30,8 @@ struct Wires {
     listeners: BTreeMap<String, (PeerName, Option<Arc<dyn Handler>>)>,
     /// Addresses that reach nobody and are reached by nobody.
     cut: BTreeSet<String>,
-    /// Addresses whose answers report no feature level, as those of the first release.
+    /// Addresses whose answers report no feature level, as those of the first release. A blank
+    /// node still reports its level, so that it can bootstrap a cluster.
     outdated: BTreeSet<String>,
     /// Names that lead to the listener of another address.
     misdirected: BTreeMap<String, String>,
@@ -205,7 +206,8 @@ impl Wire {
             return Err(CallError::OutcomeUnknown);
         }
         let answer = answer.map_err(CallError::Rejected)?;
-        if !wires.outdated.contains(address) {
+        let is_blank = String::from_utf8_lossy(&answer).contains("\"Blank\"");
+        if !wires.outdated.contains(address) || is_blank {
             return Ok(answer);
         }
         let level = format!(",\"feature_level\":{}", FeatureLevel::LATEST);
