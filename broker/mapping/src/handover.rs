@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{
-    FeatureLevel, Image, Topic,
+    Image, Topic,
     mqtt_routes::{Boundary, MqttRoute},
 };
 use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
@@ -115,8 +115,7 @@ pub fn loses_topics(image: &Image, route: &MqttRoute, topic: &Topic) -> bool {
     }
     // The route's key moves MQTT topics that were already in the route's Kafka topic to other
     // partitions.
-    let changes_keys = image.feature_level >= FeatureLevel::V3
-        && topic.name == route.topic
+    let changes_keys = topic.name == route.topic
         && topic.partitions.len() > 1
         && takes_from_own_topic(image, route);
     changes_keys || shares_topics(image, route, topic)
@@ -144,12 +143,9 @@ fn partitions(topic: &Topic) -> impl Iterator<Item = PartitionId> + use<> {
 /// Lists the changes that may have moved MQTT topics.
 fn changes(image: &Image) -> impl Iterator<Item = Change<'_>> {
     let of_routes = image.mqtt_routes.with_closures().flat_map(|route| {
-        // Without `from_now`, a route has moved only the messages that were published while the
-        // route was being added.
-        let is_being_added = route.is_active() && !route.added.is_settled;
-        // `is_fenced` cannot serve here, because a restore clears it.
-        let is_measured = route.added.is_settled && image.feature_level >= FeatureLevel::V3;
-        let has_moved = route.from_now || is_measured || is_being_added;
+        // Even without `from_now`, a route has moved the messages that were published while it was
+        // being added. Only an addition that was undone before its settlement has no boundary.
+        let has_moved = route.from_now || route.added.is_settled || route.is_active();
 
         let addition = has_moved.then_some(Change {
             cause: Cause::Addition(route),
@@ -174,9 +170,9 @@ fn changes(image: &Image) -> impl Iterator<Item = Change<'_>> {
 impl Change<'_> {
     /// Whether publishes are waiting for this change to be settled. Other nodes may learn of the
     /// settlement first.
-    fn is_settling(&self, image: &Image) -> bool {
+    fn is_settling(&self) -> bool {
         let is_superseded = matches!(self.cause, Cause::Addition(route) if !route.is_active());
-        !self.boundary.is_settled && !is_superseded && image.feature_level >= FeatureLevel::V3
+        !self.boundary.is_settled && !is_superseded
     }
 
     /// Whether `accept` accepts a Kafka topic from which a settling change takes MQTT topics.
@@ -269,7 +265,7 @@ impl<'i> Handovers<'i> {
         let mut has_passed_all = true;
         let mut unsettled = Vec::new();
         for change in changes(image) {
-            if change.is_settling(image) {
+            if change.is_settling() {
                 let is_followed = |topic: &Topic| partitions(topic).any(|id| unread(id).is_some());
                 if change.takes_from(image, is_followed) {
                     has_passed_all = false;
@@ -371,10 +367,7 @@ mod tests {
 
     /// Restored routes in the order of their versions. Each leads from offset 5 of a topic to the start of another.
     fn restored(moves: &[(usize, usize)], from_now: bool) -> Image {
-        let mut image = Image {
-            feature_level: FeatureLevel::V3,
-            ..Image::default()
-        };
+        let mut image = Image::default();
         let record = Arc::new(PartitionRecord {
             log_start: Offset::ZERO,
             first_epoch: LeaderEpoch::NONE,

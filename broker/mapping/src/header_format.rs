@@ -7,18 +7,14 @@
 use std::borrow::Cow;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use mainstem_broker_core::Core;
 use mainstem_config::NumberHeaders;
-use mainstem_metadata::FeatureLevel;
 
 /// The value of a header that holds a number, stored without an allocation.
 pub(crate) type ShortValue = smallvec::SmallVec<[u8; 24]>;
 
 /// The choice of the broker's headers that are written as text.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeaderFormat {
-    /// No header is text, as feature level 3 requires.
-    Binary,
     /// The headers that only the broker reads are text.
     OpaqueAsText,
     /// All headers are text.
@@ -26,32 +22,21 @@ pub enum HeaderFormat {
 }
 
 impl HeaderFormat {
-    /// The format in which this node currently writes.
-    pub fn of(core: &Core) -> Self {
-        if core.image().feature_level < FeatureLevel::V4 {
-            return Self::Binary;
-        }
-        Self::at_level_4(core.config.mqtt.header_format)
-    }
-
-    /// The format from feature level 4, given `mqtt.header.format`.
-    pub fn at_level_4(numbers: NumberHeaders) -> Self {
+    /// The format that `mqtt.header.format` selects.
+    pub fn of(numbers: NumberHeaders) -> Self {
         match numbers {
             NumberHeaders::Binary => Self::OpaqueAsText,
             NumberHeaders::Text => Self::Text,
         }
     }
 
-    /// Encodes an opaque header, whose `binary` form begins with a control character. The text form
-    /// is base64.
-    pub fn opaque(self, binary: &[u8]) -> Vec<u8> {
-        match self {
-            Self::Binary => binary.to_vec(),
-            Self::OpaqueAsText | Self::Text => STANDARD.encode(binary).into_bytes(),
-        }
+    /// Encodes an opaque header in base64. Its `binary` form begins with a control character.
+    pub fn opaque(binary: &[u8]) -> Vec<u8> {
+        STANDARD.encode(binary).into_bytes()
     }
 
-    /// The binary form of a value that [`HeaderFormat::opaque`] has returned.
+    /// The binary form of a value that [`HeaderFormat::opaque`] has returned. A record from below
+    /// feature level 4 holds the binary form itself.
     pub fn read_opaque(value: &[u8]) -> Cow<'_, [u8]> {
         STANDARD
             .decode(value)
@@ -61,7 +46,7 @@ impl HeaderFormat {
     /// Encodes a header that holds `number`, given the `binary` form. The text form is decimal,
     /// with a leading zero if it would otherwise have the length of the binary form.
     pub(crate) fn number(self, number: i64, binary: &[u8]) -> ShortValue {
-        if self < Self::Text {
+        if self != Self::Text {
             return binary.into();
         }
         let mut text = number.to_string();
@@ -94,7 +79,7 @@ mod tests {
 
     #[test]
     fn numbers_of_every_length_round_trip_in_both_forms() {
-        for format in [HeaderFormat::Binary, HeaderFormat::Text] {
+        for format in [HeaderFormat::OpaqueAsText, HeaderFormat::Text] {
             for seconds in [0, 60, 3600, 86_400, 0x3336_3030, u32::MAX] {
                 let value = format.number(seconds.into(), &seconds.to_be_bytes());
                 assert_eq!(read_number(&value, u32::from_be_bytes), Some(seconds));
@@ -108,10 +93,10 @@ mod tests {
     }
 
     #[test]
-    fn opaque_values_round_trip_in_both_forms() {
-        for format in [HeaderFormat::Binary, HeaderFormat::OpaqueAsText] {
-            let binary = [0, 65, 65, 255];
-            assert_eq!(*HeaderFormat::read_opaque(&format.opaque(&binary)), binary);
+    fn opaque_values_are_read_in_both_forms() {
+        let binary = [0, 65, 65, 255];
+        for stored in [binary.to_vec(), HeaderFormat::opaque(&binary)] {
+            assert_eq!(*HeaderFormat::read_opaque(&stored), binary);
         }
     }
 }

@@ -27,7 +27,7 @@ use mainstem_broker_core::{
 };
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC, TopicConfig};
 use mainstem_metadata::{
-    FeatureLevel, Image, PRESENCE_TOPIC, RouteTarget, Topic, TopicOrigin, mqtt_routes::MqttRoute,
+    Image, PRESENCE_TOPIC, RouteTarget, Topic, TopicOrigin, mqtt_routes::MqttRoute,
 };
 use mainstem_record::{Offset, PartitionId};
 
@@ -174,8 +174,6 @@ pub fn rejects_by_default(image: &Image, topic: &Topic, config: &TopicConfig) ->
         && access(topic, config) == MqttAccess::None
         && !goes_to_overflow(image, &topic.name)
         && image.mqtt_routes.active_closure(&topic.name).is_none()
-        // Below this level, no closure shows that a level has gone to the overflow topic.
-        && image.feature_level >= FeatureLevel::V3
 }
 
 /// Whether subscribers may see a Kafka topic's records.

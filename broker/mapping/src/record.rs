@@ -135,10 +135,7 @@ fn with_fields<T>(
     write: impl FnOnce(Option<&[u8]>, &[Header<'_>]) -> T,
 ) -> T {
     let numbers = properties::Numbers::of(message.properties, format);
-    let identity = message.qos2.map(|id| match format {
-        HeaderFormat::Binary => SmallVec::<[u8; 56]>::from_slice(&id.to_header()),
-        HeaderFormat::OpaqueAsText | HeaderFormat::Text => id.to_text_header().into(),
-    });
+    let identity = message.qos2.map(|id| id.to_text_header());
 
     let age = message.age_ms.map(|age_ms| age_ms.to_string());
 
@@ -148,7 +145,7 @@ fn with_fields<T>(
         .map(|UserId(id)| format.number(id, &id.to_be_bytes()));
     let login = author
         .and(message.login_rights)
-        .map(|rights| format.opaque(&rights.encode()));
+        .map(|rights| HeaderFormat::opaque(&rights.encode()));
 
     let user = &message.properties.user;
     let is_framed = matches!(stored, Stored::Framed { .. } | Stored::PrefixAlone { .. });

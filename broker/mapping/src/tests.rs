@@ -148,7 +148,7 @@ proptest! {
             client_id: &client_id, user: None, always_names_user: false, login_rights: None, qos2,
             age_ms: None,
         };
-        let (record, attributes) = encode(HeaderFormat::Binary, &message, Stored::Bare);
+        let (record, attributes) = encode(HeaderFormat::OpaqueAsText, &message, Stored::Bare);
         prop_assert_eq!(attributes & 0b1000_1111, 0, "bits that other readers trip over");
         let (decoded, dropped) = decode(&record, attributes, true);
         prop_assert_eq!(dropped, 0);
@@ -335,7 +335,7 @@ fn a_device_names_no_schema_of_a_framed_record() {
         (Stored::Framed { prefix, mark }, None, false),
         (Stored::PrefixAlone { prefix, mark }, Some(prefix), false),
     ] {
-        let (record, attributes) = encode(HeaderFormat::Binary, &message, stored);
+        let (record, attributes) = encode(HeaderFormat::OpaqueAsText, &message, stored);
         read_back(&record, attributes, true, |view, _| {
             assert_eq!(view.value, value);
             for name in names {
@@ -360,7 +360,7 @@ fn only_the_broker_names_the_user_of_a_message() {
     };
     let named_if = |always_names_user: bool, user: Option<&User>, retain: bool, is_mqtt: bool| {
         let (record, attributes) = encode(
-            HeaderFormat::Binary,
+            HeaderFormat::OpaqueAsText,
             &Encode {
                 key: RecordKey::plain(None),
                 payload: b"x",

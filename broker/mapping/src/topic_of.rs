@@ -149,14 +149,6 @@ impl<'a> TopicOf<'a> {
             .is_none_or(|route| route.topic == self.kafka_topic)
     }
 
-    /// Whether a record's MQTT topic may still change. Only a Kafka producer's record can change
-    /// its topic: while a change of the routes is not settled, or through the decision about a
-    /// first level if the record names a topic or is in the overflow topic.
-    pub fn may_change(&self, headers: &Headers<'_>, are_routes_settled: bool) -> bool {
-        let is_named = || !headers.is_empty() && headers.last(HEADER_TOPIC.as_bytes()).is_some();
-        !self.is_mqtt && (!are_routes_settled || self.kafka_topic == OVERFLOW_TOPIC || is_named())
-    }
-
     /// Writes the topic of a publish, which never changes. A topic with a control character is kept
     /// too: the message is then not sent, rather than sent under another name.
     fn write_published(&self, key: Option<&str>, headers: &Headers<'_>, out: &mut String) {

@@ -8,8 +8,8 @@ use std::{
 
 use mainstem_broker_core::Core;
 use mainstem_broker_mapping::{self as mapping, TopicOf};
-use mainstem_log::{Indexer, Label, Labeller, Labels};
-use mainstem_metadata::{FeatureLevel, Image};
+use mainstem_log::{Indexer, Labels};
+use mainstem_metadata::Image;
 use mainstem_record::{BatchHeader, Offset, PartitionId, RecordView};
 
 /// Tells the log the MQTT topic of each record, so that the log can index the partitions that MQTT
@@ -22,7 +22,6 @@ struct OfTopic {
     kafka_topic: String,
     partition: PartitionId,
     image: Arc<Image>,
-    are_routes_settled: bool,
     topic: String,
 }
 
@@ -47,15 +46,9 @@ impl TopicLabels {
             return None;
         }
         let kafka_topic = topic.name.to_string();
-        let are_routes_settled = image
-            .mqtt_routes
-            .all()
-            .iter()
-            .all(|route| route.last_change().is_settled);
         Some(OfTopic {
             kafka_topic,
             partition,
-            are_routes_settled,
             image,
             topic: String::new(),
         })
@@ -69,14 +62,6 @@ impl std::fmt::Debug for TopicLabels {
 }
 
 impl Labels for TopicLabels {
-    fn labeller(&self, partition: PartitionId) -> Option<Box<dyn Labeller>> {
-        let of_topic = self.of_topic(partition)?;
-        // Presence gets no labeller, because releases that read this format would also look up the
-        // `$SYS` alias in it.
-        let is_presence = of_topic.image.topic_by_id(partition.topic)?.is_presence();
-        (!is_presence).then(|| Box::new(of_topic) as Box<dyn Labeller>)
-    }
-
     fn indexer(&self, partition: PartitionId) -> Option<Box<dyn Indexer>> {
         Some(Box::new(self.of_topic(partition)?))
     }
@@ -84,11 +69,6 @@ impl Labels for TopicLabels {
     fn fingerprint(&self, partition: PartitionId, offsets: Range<Offset>) -> u64 {
         let of = |core: Arc<Core>| mapping::routes_fingerprint(&core.image(), partition, &offsets);
         self.core.upgrade().map_or(0, of)
-    }
-
-    fn allows_seekable(&self) -> bool {
-        let core = self.core.upgrade();
-        core.is_some_and(|core| core.image().feature_level >= FeatureLevel::V4)
     }
 }
 
@@ -107,23 +87,5 @@ impl Indexer for OfTopic {
 
     fn fingerprint(&self, offsets: Range<Offset>) -> u64 {
         mapping::routes_fingerprint(&self.image, self.partition, &offsets)
-    }
-}
-
-impl Labeller for OfTopic {
-    fn label(&mut self, batch: &BatchHeader, record: &RecordView<'_>, out: &mut Vec<u8>) -> Label {
-        let topic_of = TopicOf {
-            kafka_topic: &self.kafka_topic,
-            partition: self.partition,
-            image: &self.image,
-            is_mqtt: batch.attributes.is_mqtt(),
-        };
-        if topic_of.may_change(&record.headers, self.are_routes_settled)
-            || !topic_of.write(record, &mut self.topic)
-        {
-            return Label::Uncertain;
-        }
-        out.extend_from_slice(self.topic.as_bytes());
-        Label::Known
     }
 }

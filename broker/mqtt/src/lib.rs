@@ -318,11 +318,9 @@ impl Mqtt {
             .admin(self.connections.retained.clone())
     }
 
-    /// Returns the Receive Maximum to advertise. This is the configured value, but may be less
-    /// during an upgrade.
+    /// Returns the Receive Maximum to advertise.
     pub fn receive_maximum(&self) -> u16 {
-        let configured = self.connections.core.config.mqtt.receive_maximum;
-        configured.clamp(1, self.connections.sessions.unreleased_max())
+        self.connections.core.config.mqtt.receive_maximum.max(1)
     }
 
     /// Counts and logs `count` QoS 0 publishes that could not be stored.

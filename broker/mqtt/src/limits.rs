@@ -73,11 +73,6 @@ pub(crate) const RETAINED_OVERTAKERS_MAX: usize = 16_384;
 /// intent is not marked as stored (`session/connection/qos2.rs`).
 pub const QOS2_UNANSWERED_MAX: usize = 64;
 
-/// The maximum number of QoS 2 publishes of one session that may await PUBREL, while some node's
-/// release cannot read which of those publishes are marked as stored. This equals the sequences
-/// that a partition's producer state holds per session.
-pub(crate) const UNMARKED_QOS2_MAX: u16 = 128;
-
 /// The maximum difference between the clocks of two nodes. The search for a resent QoS 2 publish
 /// begins this much earlier.
 pub(crate) const CLOCK_SKEW_MS_MAX: i64 = 5_000;

@@ -2,7 +2,7 @@
 //! subscriber's view of the log.
 //!
 //! ```text
-//! 20 name   -> the checkpoint of a link, in `__mqtt_sessions` and hashed by the name; from feature level 3
+//! 20 name   -> the checkpoint of a link, in `__mqtt_sessions` and hashed by the name
 //! ```
 
 use std::{
@@ -37,7 +37,7 @@ use crate::{
 pub const LINK_CLIENT_PREFIX: &str = mainstem_broker_mqtt_base::LINK_CLIENT_PREFIX;
 
 /// The internal Kafka topic that keeps the messages that a link to another broker has set aside
-/// after a rejection. From feature level 4.
+/// after a rejection.
 pub const SET_ASIDE_TOPIC: &str = mainstem_broker_core::internal_topics::SET_ASIDE;
 /// The partition count of [`SET_ASIDE_TOPIC`]. A link's name decides the partition.
 pub const SET_ASIDE_PARTITIONS: i32 = 4;

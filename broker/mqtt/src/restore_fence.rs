@@ -12,20 +12,18 @@ use mainstem_broker_core::{
     routing::wire::{Guard, GuardKind, Item},
 };
 use mainstem_log::AppendError;
-use mainstem_metadata::{FeatureLevel, Image};
 use uuid::Uuid;
 
 /// The prefix of the client id in a restore's guard. MQTT forbids U+0000 in a client id.
 const RESTORE_CLIENT_PREFIX: &str = "\0restore/";
 
-/// Returns the guard for the appends of the restore `run`. Returns `None` below feature level 4,
-/// where a leader may not know such a guard.
-pub fn restore_guard(image: &Image, run: Uuid) -> Option<Guard> {
-    (image.feature_level >= FeatureLevel::V4).then(|| Guard {
+/// Returns the guard for the appends of the restore `run`.
+pub fn restore_guard(run: Uuid) -> Guard {
+    Guard {
         client: format!("{RESTORE_CLIENT_PREFIX}{run}").into(),
         claim: None,
         kind: GuardKind::Present,
-    })
+    }
 }
 
 /// Returns the restore run that has sent `item`, if the item is a restore's.

@@ -12,7 +12,7 @@ use mainstem_broker_mapping::{self as mapping};
 use mainstem_broker_mqtt_base::partitions_of;
 use mainstem_broker_mqtt_routes::Router;
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
-use mainstem_metadata::{FeatureLevel, Image, Topic};
+use mainstem_metadata::{Image, Topic};
 use mainstem_record::{PartitionId, TimestampMs, TopicId};
 
 use crate::{
@@ -232,7 +232,7 @@ impl TopicChanges {
         let Some(overflow) = image.topic(OVERFLOW_TOPIC) else {
             return;
         };
-        if levels.is_empty() || image.feature_level < FeatureLevel::V2 {
+        if levels.is_empty() {
             return;
         }
 

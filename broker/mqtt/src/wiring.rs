@@ -82,7 +82,6 @@ impl Mqtt {
             retained: retained.clone(),
             delayed: Arc::new(Delayed::new(core)?),
             schemas: crate::publish::SchemaChecks::new(&core.registry)?,
-            writes_text_headers: false.into(),
         });
         let leader = Arc::new(LeaderAppends {
             core: core.clone(),

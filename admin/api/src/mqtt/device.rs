@@ -110,7 +110,7 @@ fn rights(security: &Security, device: &Device, allow_without_acl: bool) -> Opti
 
 pub(crate) async fn fleet(call: Call) -> Reply {
     let mqtt = call.mqtt()?;
-    Ok(as_json(&mqtt.admin().fleet().await?))
+    Ok(as_json(&mqtt.admin().fleet().await))
 }
 
 /// The parameters of the list of devices, which may name an address.

@@ -10,7 +10,7 @@ use mainstem_broker_mapping::User;
 use mainstem_broker_mqtt_base::{PublishError, Rejection, emqx::Delay};
 use mainstem_broker_security::MqttRights;
 use mainstem_log::{Ack, Append, QOS2_HEADER, Qos2Id};
-use mainstem_metadata::{FeatureLevel, Topic};
+use mainstem_metadata::Topic;
 use mainstem_record::{EncodedRecord, PartitionIndex, TimestampMs};
 
 use super::{DELAYED_TOPIC, Delayed, Envelope, Id};
@@ -24,7 +24,6 @@ const IN_FLIGHT_FOR: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RejectReason {
     Syntax,
-    FeatureLevel,
     Seconds,
     Messages,
     Bytes,
@@ -57,18 +56,11 @@ pub struct Submitter<'a> {
 // === impl RejectReason ===
 
 impl RejectReason {
-    pub(super) const ALL: [Self; 5] = [
-        Self::Syntax,
-        Self::FeatureLevel,
-        Self::Seconds,
-        Self::Messages,
-        Self::Bytes,
-    ];
+    pub(super) const ALL: [Self; 4] = [Self::Syntax, Self::Seconds, Self::Messages, Self::Bytes];
 
     pub(super) fn label(self) -> &'static str {
         match self {
             Self::Syntax => "syntax",
-            Self::FeatureLevel => "feature_level",
             Self::Seconds => "max_seconds",
             Self::Messages => "max_messages",
             Self::Bytes => "max_bytes",
@@ -78,7 +70,6 @@ impl RejectReason {
     fn cause(self) -> &'static str {
         match self {
             Self::Syntax => "expected $delayed/SECONDS/TOPIC, with a whole number of seconds",
-            Self::FeatureLevel => "delayed publishes need feature level 3",
             Self::Seconds => "the delay exceeds mqtt.delayed.max.seconds",
             Self::Messages => "mqtt.delayed.max.messages is reached",
             Self::Bytes => "mqtt.delayed.max.bytes is reached",
@@ -112,7 +103,7 @@ impl Delayed {
         self.metrics.rejected.with_label_values(&[reason]).inc();
         tracing::warn!(%client_id, reason, cause, "delayed publish rejected");
         PublishError::Rejected(match why {
-            RejectReason::Syntax | RejectReason::FeatureLevel => Rejection::TopicNameInvalid,
+            RejectReason::Syntax => Rejection::TopicNameInvalid,
             RejectReason::Seconds | RejectReason::Messages | RejectReason::Bytes => {
                 Rejection::Quota
             }
@@ -121,9 +112,6 @@ impl Delayed {
 
     /// Returns the target topic and the due time of a delayed publish to `name`.
     fn schedule<'a>(&self, name: &'a str) -> Result<(&'a str, i64), RejectReason> {
-        if self.core.image().feature_level < FeatureLevel::V3 {
-            return Err(RejectReason::FeatureLevel);
-        }
         let delay = Delay::parse(name).ok_or(RejectReason::Syntax)?;
         let seconds_max = self.core.config.mqtt.delayed_seconds_max;
         let due_ms = delay.due_ms(self.core.env.wall_ms(), seconds_max);
@@ -144,8 +132,7 @@ impl Delayed {
     /// Returns the [`Envelope::accepted_ms`] of a publish to `name` that is due at `due_ms`. The
     /// clock is not read again, because a clock step may lie between two readings.
     pub fn accepted_ms(&self, name: &str, due_ms: i64) -> Option<i64> {
-        let is_stored = self.core.image().feature_level >= FeatureLevel::V4;
-        let delay = Delay::parse(name).filter(|delay| is_stored && delay.is_interval())?;
+        let delay = Delay::parse(name).filter(|delay| delay.is_interval())?;
         Some(due_ms - delay.due_ms(0, self.core.config.mqtt.delayed_seconds_max)?)
     }
 

@@ -11,7 +11,6 @@ use mainstem_broker_core::{
     coordinator::{InternalTopic, ReplayRecord, StateLog},
 };
 use mainstem_broker_mqtt_base::limits::RETRY_PAUSE;
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{LeaderEpoch, Member, Offset, PartitionIndex};
 use parking_lot::Mutex;
 
@@ -45,7 +44,7 @@ async fn open(core: &Arc<Core>) -> InternalTopic {
         if let Some(topic) = InternalTopic::find(core, DELAYED_TOPIC) {
             return topic;
         }
-        if !creates || core.image().feature_level < FeatureLevel::V3 {
+        if !creates {
             if changes.changed().await.is_err() {
                 return std::future::pending().await;
             }

@@ -1,4 +1,4 @@
-//! The record formats of `__mqtt_delayed`, which exists from feature level 3.
+//! The record formats of `__mqtt_delayed`.
 //!
 //! ```text
 //! key                       value
@@ -21,11 +21,9 @@ use mainstem_env::Timeline;
 use mainstem_record::{PartitionId, partition_for_key};
 
 const VERSION: u8 = 1;
-/// The format version of a message that includes the time of acceptance. Written from feature level
-/// 4.
+/// The format version of a message that includes the time of acceptance.
 const VERSION_ACCEPTED: u8 = 2;
-/// The bits of a message's flags. The second marks an empty payload that is a Protobuf message, and
-/// is written from feature level 6.
+/// The bits of a message's flags. The second marks an empty payload that is a Protobuf message.
 const RETAIN_BIT: u8 = 1;
 const EMPTY_MESSAGE_BIT: u8 = 2;
 const LANE_PREFIX: &str = "lane-";
@@ -59,8 +57,8 @@ pub struct Envelope {
     pub note: Option<LoginRights>,
     /// The publisher's user. `None` if the message was accepted without security.
     pub user: Option<User>,
-    /// The time from which the delay counts. `None` if the message is due at an absolute time, and
-    /// below feature level 4.
+    /// The time from which the delay counts. `None` if the message is due at an absolute time, or
+    /// was accepted below feature level 4.
     pub accepted_ms: Option<i64>,
 }
 

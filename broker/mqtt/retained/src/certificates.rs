@@ -18,7 +18,6 @@ use mainstem_broker_mapping::{Author, QoS, sparkplug};
 use mainstem_broker_mqtt_base::{
     PublishError, drops::Dropped, is_guarded_certificate, scan::Scanned,
 };
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -38,16 +37,10 @@ pub(super) struct NewCertificates {
     added: Notify,
 }
 
-/// Returns the certificate of a birth, which has no location yet. From feature level 6, the
-/// certificate names the birth's publisher if the record does.
-pub(super) fn certificate_of(
-    partition: PartitionId,
-    birth: &Scanned<'_>,
-    level: FeatureLevel,
-) -> RetainedEntry {
-    let (publisher, author) = if level >= FeatureLevel::V6
-        && let Some(user) = birth.view.user()
-    {
+/// Returns the certificate of a birth, which has no location yet. The certificate names the birth's
+/// publisher if the record does.
+pub(super) fn certificate_of(partition: PartitionId, birth: &Scanned<'_>) -> RetainedEntry {
+    let (publisher, author) = if let Some(user) = birth.view.user() {
         let client_id = birth.view.publisher().unwrap_or_default();
         let publisher = Arc::<str>::from(String::from_utf8_lossy(client_id));
         let mut author = Author::new(user, publisher.clone());
@@ -88,7 +81,6 @@ impl Retained {
     #[inline]
     pub(super) fn certifies(&self, topic: &str) -> bool {
         sparkplug::is_birth(topic)
-            && self.core.image().feature_level >= FeatureLevel::V5
             && (self.core.config.mqtt.sparkplug_certificates
                 || self.certified_birth(topic).is_some())
     }

@@ -20,7 +20,6 @@ use std::{
 };
 
 use mainstem_broker_core::tier::upload::LocalReader;
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
 
@@ -120,9 +119,7 @@ impl<'a> DeferredEntries<'a> {
                 self.release(topic, &replaced);
             }
         }
-        if retained.core.image().feature_level < FeatureLevel::V5 {
-            return;
-        }
+
         let index = retained.index.read();
         let may_wait = |topic: &String, derived: &mut Derived| {
             let known = || index.get(topic).map(|slot| slot.place.partition);

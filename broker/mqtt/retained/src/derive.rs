@@ -440,7 +440,7 @@ impl Retained {
             }
 
             if is_birth {
-                let certificate = certificate_of(id, scanned, image.feature_level);
+                let certificate = certificate_of(id, scanned);
                 bytes += certificate.message.queued_bytes();
                 births.insert(certificate.topic.clone(), certificate);
             }

@@ -26,7 +26,6 @@ use mainstem_broker_mqtt_base::{
     PublishError,
     limits::{APPLY_WAIT, RETRY_PAUSE},
 };
-use mainstem_metadata::FeatureLevel;
 use mainstem_peers::Service;
 use mainstem_record::{BrokerId, Offset, PartitionId, PartitionIndex};
 
@@ -217,15 +216,14 @@ impl Retained {
 
     /// Asks each leader once.
     async fn ask_leaders(&self, partitions: Vec<PartitionId>, deferred: &[&str]) -> JoinAnswer {
-        let may_call = self.core.image().feature_level >= FeatureLevel::V3;
         let mut all = JoinAnswer::default();
         let mut by_leader: BTreeMap<BrokerId, Vec<PartitionId>> = BTreeMap::new();
         for id in partitions {
             match self.core.routing.leader(id) {
                 Leader::Here(_) => by_leader.entry(self.core.node_id()).or_default().push(id),
-                Leader::At(leader) if may_call => by_leader.entry(leader).or_default().push(id),
+                Leader::At(leader) => by_leader.entry(leader).or_default().push(id),
                 Leader::Nobody => all.unfinished.push(id),
-                Leader::At(_) | Leader::Unknown => {}
+                Leader::Unknown => {}
             }
         }
 

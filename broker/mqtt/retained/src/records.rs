@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! 0 topic      -> an entry: the retained message of a topic, the place of its record and, if it was
-//!                 published with security on, the user; then, from feature level 3, the login rights
+//!                 published with security on, the user; then the login rights
 //! 1 partition  -> a mark: below it, every record with the RETAIN flag has its entry
 //! 2 partition  -> the progress of `mqtt.retained=last-value`
 //! ```
@@ -27,7 +27,7 @@ use super::{Place, RetainedEntry, source::Progress};
 
 /// The format of all values but certificates.
 const FORMAT: u8 = 1;
-/// The format of the entry of a Sparkplug certificate, from feature level 5. The fields are the same.
+/// The format of the entry of a Sparkplug certificate. The fields are the same.
 const CERTIFICATE_FORMAT: u8 = 2;
 /// The value of the unused leader epoch field. Offsets alone decide which record is later.
 const NO_EPOCH: u32 = 0;

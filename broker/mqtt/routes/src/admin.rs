@@ -8,16 +8,11 @@ use mainstem_broker_mqtt_base::emqx::EmqxTopics;
 use mainstem_broker_security::AdminError;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
-    Applied, ApplyError, Command, FeatureLevel, Image, ProposeError,
+    Applied, ApplyError, Command, Image, ProposeError,
     mqtt_routes::{Boundary, MqttRoute, RouteChange, RoutePattern, TopicOffsets},
 };
 
-use super::{
-    RetainedTopics, Router,
-    boundary::{BoundaryEnd, others},
-    explain::RouteDecision,
-    stored, validate,
-};
+use super::{RetainedTopics, Router, boundary::others, explain::RouteDecision, stored, validate};
 
 /// The maximum number of times that a change is checked, when other changes keep coming first.
 const ATTEMPTS_MAX: usize = 16;
@@ -253,18 +248,10 @@ impl Routes {
         Err(contended())
     }
 
-    /// Returns an image with all metadata that was committed before the call. Fails below feature
-    /// level 2.
+    /// Returns an image with all metadata that was committed before the call.
     async fn present_image(&self) -> Result<Arc<Image>, AdminError> {
         self.router.core.metadata.barrier().await?;
-        let image = self.router.core.image();
-        let required = FeatureLevel::V2;
-        let current = image.feature_level;
-        if current < required {
-            let too_low = ApplyError::FeatureLevelTooLow { required, current };
-            return Err(invalid(too_low.to_string()));
-        }
-        Ok(image)
+        Ok(self.router.core.image())
     }
 
     /// Checks a new route against `image`, and only then creates the route's topic.
@@ -292,7 +279,7 @@ impl Routes {
         router.check_losers(image, &route).await?;
         let topic = router.create_target(&new.topic, partitions).await?;
         let offsets = match image.topic_by_id(topic.id) {
-            Some(_) => router.measure(&[&topic], BoundaryEnd::Committed).await?,
+            Some(_) => router.measure(&[&topic]).await?,
             // The topic is new, and the leaders may not have opened the partitions yet.
             None => TopicOffsets::new(),
         };
@@ -351,7 +338,7 @@ impl Router {
         Ok(RouteChange::Remove {
             expected: image.mqtt_routes.version(),
             route: route.added.version,
-            offsets: self.measure(&successors, BoundaryEnd::Committed).await?,
+            offsets: self.measure(&successors).await?,
         })
     }
 }

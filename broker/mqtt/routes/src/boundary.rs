@@ -3,8 +3,8 @@
 //! the change. The creation of a topic or of partitions may cause a change too. Its proposer is not
 //! the router, so the first live node completes it.
 //!
-//! From feature level 3, the change is settled only once every live node has applied the change,
-//! and each end offset is committed and [fenced](super::fence).
+//! The change is settled only once every live node has applied the change, and each end offset is
+//! committed and [fenced](super::fence).
 //!
 //! The metadata has room for a limited number of end offsets. A repartition whose earlier records
 //! are deleted is dropped when any topic next gains partitions, and a removed route without stored
@@ -26,7 +26,7 @@ use mainstem_broker_mapping::{loses_topics, must_settle_before, shares_topics, t
 use mainstem_broker_mqtt_base::{PublishError, limits::RETRY_PAUSE, partitions_of};
 use mainstem_broker_security::AdminError;
 use mainstem_metadata::{
-    Broker, Command, FeatureLevel, Image, Sideline, Topic,
+    Broker, Command, Image, Sideline, Topic,
     mqtt_routes::{MqttRoute, Repartition, RouteChange, TopicOffsets},
 };
 use mainstem_peers::Service;
@@ -56,15 +56,6 @@ const FENCE_PAUSE: Duration = Duration::from_millis(5);
 const FENCED_AT_ONCE: usize = 32;
 /// Changes of topics that are settled at once.
 const SETTLED_AT_ONCE: usize = 16;
-
-/// The end offset that a boundary uses, chosen so that no acknowledged record is on the wrong side.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum BoundaryEnd {
-    /// The high watermark, taken before the change. No later write lies below it.
-    Committed,
-    /// The log end, taken after the change. Every earlier write lies below it.
-    Written,
-}
 
 pub(super) fn unavailable(core: &Core, id: PartitionId, code: ErrorCode) -> AdminError {
     let name = core.node.partition_name(id);
@@ -213,13 +204,9 @@ impl Router {
         }
     }
 
-    /// Returns the current ends of the partitions of `topics`, omitting topics that were never
-    /// written.
-    pub(super) async fn measure(
-        &self,
-        topics: &[&Topic],
-        end: BoundaryEnd,
-    ) -> Result<TopicOffsets, AdminError> {
+    /// Returns the high watermarks of the partitions of `topics`, omitting topics that were never
+    /// written. No later write lies below them.
+    pub(super) async fn measure(&self, topics: &[&Topic]) -> Result<TopicOffsets, AdminError> {
         let mut offsets = TopicOffsets::new();
         for topic in topics {
             let mut of_topic = Vec::with_capacity(topic.partitions.len());
@@ -230,10 +217,7 @@ impl Router {
                     .leader_ends(id)
                     .await
                     .map_err(|code| unavailable(&self.core, id, code))?;
-                of_topic.push(match end {
-                    BoundaryEnd::Committed => ends.committed_end,
-                    BoundaryEnd::Written => ends.log_end,
-                });
+                of_topic.push(ends.committed_end);
             }
             if of_topic.iter().any(|end| *end > Offset::ZERO) {
                 offsets.insert(topic.id, of_topic);
@@ -274,8 +258,7 @@ impl Router {
     /// Waits until every append that a partition has admitted is committed, so that a search of the
     /// log misses nothing.
     pub async fn until_committed(&self, id: PartitionId) -> Result<(), PublishError> {
-        let image = self.core.image();
-        if image.feature_level >= FeatureLevel::V3 && image.partition(id).is_some() {
+        if self.core.image().partition(id).is_some() {
             let fenced = Box::pin(self.fence_partition(id, 0, 0)).await;
             fenced.map_err(|error| PublishError::Transient(error.message))?;
         }
@@ -350,25 +333,24 @@ impl Router {
             );
             return Err(AdminError::new(ErrorCode::LeaderNotAvailable, message));
         }
-        if image.feature_level >= FeatureLevel::V3 {
-            for older in image.mqtt_routes.unsettled() {
-                if must_settle_before(image, older, route) {
-                    let settled = Box::pin(self.settle(older.last_change().version)).await;
-                    settled.map_err(|error| {
-                        let filter = older.pattern.filter();
-                        let message =
-                            format!("the change of route {filter} must complete first: {error}");
-                        AdminError::new(ErrorCode::LeaderNotAvailable, message)
-                    })?;
-                }
-            }
-            for version in repartitions_near(image, route) {
-                Box::pin(self.settle(version)).await?;
-            }
 
-            let topics = losers(image, route);
-            self.fence_topics(&topics, 0, 0).await?;
+        for older in image.mqtt_routes.unsettled() {
+            if must_settle_before(image, older, route) {
+                let settled = Box::pin(self.settle(older.last_change().version)).await;
+                settled.map_err(|error| {
+                    let filter = older.pattern.filter();
+                    let message =
+                        format!("the change of route {filter} must complete first: {error}");
+                    AdminError::new(ErrorCode::LeaderNotAvailable, message)
+                })?;
+            }
         }
+        for version in repartitions_near(image, route) {
+            Box::pin(self.settle(version)).await?;
+        }
+
+        let topics = losers(image, route);
+        self.fence_topics(&topics, 0, 0).await?;
         Ok(())
     }
 
@@ -381,10 +363,6 @@ impl Router {
                 self.wait_for_nodes(self.core.image().version, false).await;
                 return Ok(());
             };
-            if self.core.image().feature_level < FeatureLevel::V3 {
-                tracing::warn!(%error, "failed to settle a change of MQTT routes; retrying");
-                return Ok(());
-            }
             if self.core.env.now() >= deadline {
                 let message = format!(
                     "the routes have changed, but publishes to the topics of this route wait until \
@@ -402,10 +380,9 @@ impl Router {
             return Ok(());
         }
 
-        let is_fenced = self.core.image().feature_level >= FeatureLevel::V3;
         // The subscribers of a node that does not know of the change would not wait at the
         // boundary.
-        if !self.wait_for_nodes(boundary, is_fenced).await && is_fenced {
+        if !self.wait_for_nodes(boundary, true).await {
             let message = "a node has not confirmed the change";
             return Err(AdminError::new(ErrorCode::RequestTimedOut, message));
         }
@@ -414,11 +391,7 @@ impl Router {
         let Some(topics) = losers_at(&image, boundary) else {
             return Ok(());
         };
-        let offsets = if image.feature_level >= FeatureLevel::V3 {
-            self.fence_topics(&topics, boundary, boundary).await?
-        } else {
-            self.measure(&topics, BoundaryEnd::Written).await?
-        };
+        let offsets = self.fence_topics(&topics, boundary, boundary).await?;
 
         let change = RouteChange::Settle { boundary, offsets };
         let command = Command::AlterMqttRoutes { change };
@@ -504,9 +477,7 @@ impl Router {
         else {
             return true;
         };
-        if self.core.image().feature_level < FeatureLevel::V3 {
-            return true;
-        }
+
         let body = encode_call(0, Some(RoutesOperation::RoutesVersion));
         let peers = access.peers();
         let call = peers.call(leader, Service::MQTT_ROUTES, body, APPLY_TIMEOUT);

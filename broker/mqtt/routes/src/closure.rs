@@ -1,5 +1,5 @@
 //! Records when the publishes of a first level go to the overflow topic because the level's own
-//! Kafka topic is closed to MQTT, and when the publishes return. Used from feature level 3.
+//! Kafka topic is closed to MQTT, and when the publishes return.
 //!
 //! Such a *closure* is stored as a route into the overflow topic that no publish follows. A closure
 //! has a route's boundaries, so subscribers know where the messages are, and get the messages in
@@ -17,7 +17,7 @@ use mainstem_broker_mqtt_base::PublishError;
 use mainstem_broker_security::AdminError;
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use mainstem_metadata::{
-    Applied, Command, FeatureLevel, Image, RouteTarget,
+    Applied, Command, Image, RouteTarget,
     mqtt_routes::{RouteChange, RoutePattern},
 };
 
@@ -33,12 +33,11 @@ impl Router {
             return false;
         };
         let is_active = || image.mqtt_routes.active_closure(level).is_some();
-        image.feature_level >= FeatureLevel::V3
-            && match self.access(own) {
-                MqttAccess::None => self.diverts(image, own) && !is_active(),
-                MqttAccess::Both | MqttAccess::Write => is_active(),
-                MqttAccess::Read => false,
-            }
+        match self.access(own) {
+            MqttAccess::None => self.diverts(image, own) && !is_active(),
+            MqttAccess::Both | MqttAccess::Write => is_active(),
+            MqttAccess::Read => false,
+        }
     }
 
     /// Begins or ends the closure of `level`, unless another publish has. A task settles the change.

@@ -1,11 +1,11 @@
 //! Ensures that no publish is stored after the boundary of a change that has moved the publish's
 //! topic (I-MQTT-9).
 //!
-//! From feature level 3, a publish carries the metadata version by which it was routed. Once a
-//! leader has been asked for a change's boundary, the leader rejects publishes from before that
-//! change, and the sender routes them again. A later leader cannot know whether its predecessor was
-//! asked, and so rejects every publish that was routed before the last known change. A segment roll
-//! under the same leader rejects nothing.
+//! A publish carries the metadata version by which it was routed. Once a leader has been asked for a
+//! change's boundary, the leader rejects publishes from before that change, and the sender routes
+//! them again. A later leader cannot know whether its predecessor was asked, and so rejects every
+//! publish that was routed before the last known change. A segment roll under the same leader
+//! rejects nothing.
 //!
 //! A publish whose topic is moving waits until the change is settled. When a Kafka topic gains
 //! partitions, all of its MQTT topics count as moving.
@@ -24,7 +24,7 @@ use mainstem_broker_mapping::{
 use mainstem_broker_mqtt_base::{PublishError, limits::APPLY_WAIT};
 use mainstem_broker_security::MqttRights;
 use mainstem_log::{Append, AppendChain, AppendError, AppendTicket, Partition};
-use mainstem_metadata::{FeatureLevel, Image, RouteTarget, Topic, apply::has_room_for_route};
+use mainstem_metadata::{Image, RouteTarget, Topic, apply::has_room_for_route};
 use mainstem_record::{LeaderEpoch, PartitionId, TopicId};
 use parking_lot::Mutex;
 use rustc_hash::FxBuildHasher;
@@ -34,7 +34,8 @@ use super::{Router, Via};
 /// The metadata version at which a destination was chosen.
 #[derive(Debug, Clone, Default)]
 pub struct Stamp {
-    /// The routing information that appends to the destination carry. `None` below feature level 3.
+    /// The routing information that appends to the destination carry. `None` if the router has not
+    /// chosen the destination, as for `__mqtt_delayed`.
     pub routed: Option<Routed>,
     /// The version of the last change for which a leader may reject earlier publishes.
     pub changed_at: u64,
@@ -60,8 +61,7 @@ struct Floor {
 /// Whether publishes to `mqtt_topic` have to wait for a change.
 pub fn is_moving(image: &Image, mqtt_topic: &str) -> bool {
     let mut unsettled = image.mqtt_routes.unsettled().iter();
-    image.feature_level >= FeatureLevel::V3
-        && unsettled.any(|route| topic::matches(route.pattern.plain(), mqtt_topic))
+    unsettled.any(|route| topic::matches(route.pattern.plain(), mqtt_topic))
 }
 
 /// Whether publishes to the Kafka topic `id` have to wait, because it is gaining partitions.
@@ -223,9 +223,6 @@ impl Stamp {
     /// Returns the stamp of a repeated publish that goes to `former`, the first attempt's partition.
     /// Returns `None` if the publish could be stored after a boundary there.
     pub fn of_repeat(image: &Image, former: PartitionId, mqtt_topic: &str) -> Option<Self> {
-        if image.feature_level < FeatureLevel::V3 {
-            return Some(Self::default());
-        }
         let is_repartitioned = image
             .mqtt_routes
             .repartitions_of(former.topic)
@@ -259,9 +256,6 @@ impl Router {
             let version = self.core.image().version;
             let (stored_in, via) = self.route(client_id, mqtt_topic, rights).await?;
             let image = self.core.image();
-            if image.feature_level < FeatureLevel::V3 {
-                return Ok((stored_in, via, Stamp::default()));
-            }
             let (level, _) = topic::split_first_level(mqtt_topic);
             let changed_at = image.mqtt_routes.version().max(decided_at(&image, level));
             let must_wait = |image: &Image| {

@@ -18,7 +18,7 @@ use mainstem_broker_core::{Core, partition::maintenance};
 use mainstem_broker_mqtt_base::partitions_of;
 use mainstem_config::HISTORY_COMPRESSION_CONFIG;
 use mainstem_log::{Chunk, Read, ReadError};
-use mainstem_metadata::{Command, FeatureLevel, Topic, TopicOrigin};
+use mainstem_metadata::{Command, Topic, TopicOrigin};
 use mainstem_record::{BatchHeader, Offset, PartitionId, TimestampMs};
 
 /// The interval between two looks at the partitions that were still empty.
@@ -51,8 +51,7 @@ async fn keep_examining(core: &Arc<Core>) {
     let mut examined = BTreeSet::new();
     while maintenance::wait(core, INTERVAL).await {
         let image = core.image();
-        // Below level 5, a choice would be stored like a user's config, and could overwrite one.
-        if image.feature_level < FeatureLevel::V5 || image.is_restoring() {
+        if image.is_restoring() {
             continue;
         }
         examined.retain(|id| image.partition(*id).is_some());

@@ -57,7 +57,7 @@ use mainstem_broker_mqtt_base::{
 use mainstem_broker_security::{MqttRights, Security};
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use mainstem_metadata::{
-    ApplyError, Command, FeatureLevel, Image, ProposeError, RouteTarget, Topic, TopicOrigin,
+    ApplyError, Command, Image, ProposeError, RouteTarget, Topic, TopicOrigin,
     apply::{ROUTES_MAX, has_room_for_route},
     mqtt_routes::MqttRoute,
 };
@@ -347,10 +347,7 @@ impl Router {
             (Some(RouteTarget::Overflow), _) => overflow(),
             (Some(_), _) if self.needs_closure_change(image, level) => KnownRoute::Open,
             (Some(RouteTarget::OwnTopic(_)), Some(own)) => by_access(own),
-            (None, _) if !has_room_for_route(image) => match own {
-                Some(own) if image.feature_level < FeatureLevel::V3 => by_access(own),
-                _ => overflow(),
-            },
+            (None, _) if !has_room_for_route(image) => overflow(),
             // A level that has a Kafka topic must be recorded first, or the leader would reject the
             // publish.
             (None, None) if self.unrecorded.lock().contains(level) => overflow(),
@@ -394,9 +391,7 @@ impl Router {
         let is_own = match (route, image.topic(level)) {
             (Some(RouteTarget::Overflow), _) => false,
             (None, _) if self.unrecorded.lock().contains(level) => false,
-            (None, _) if image.feature_level >= FeatureLevel::V3 && !has_room_for_route(image) => {
-                false
-            }
+            (None, _) if !has_room_for_route(image) => false,
             (_, Some(own)) => !self.diverts(image, own),
             (Some(RouteTarget::OwnTopic(_)), None) => true,
             (None, None) => !self.is_full(image) && self.may_create(image),
@@ -484,8 +479,6 @@ impl Router {
             (None, None) if self.may_create(image) => {
                 return Box::pin(self.create_own_topic(image, level)).await;
             }
-            // A node at an older feature level does not know the mark.
-            (None, None) if image.feature_level < FeatureLevel::V2 => RouteTarget::Overflow,
             (None, None) => {
                 self.record_mark().await?;
                 self.record_later(level);
@@ -595,7 +588,7 @@ impl Router {
             partitions,
             replicas: Replicas::Default,
             origin,
-            configs: choices::for_mqtt(&self.core.config.mqtt, &self.core.image()),
+            configs: choices::for_mqtt(&self.core.config.mqtt),
         }
     }
 

@@ -21,7 +21,7 @@ use mainstem_broker_mqtt_base::{
 };
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_log::{LabelFilters, Read};
-use mainstem_metadata::{FeatureLevel, Image, apply::has_room_for_route};
+use mainstem_metadata::{Image, apply::has_room_for_route};
 use mainstem_record::PartitionId;
 use tokio::sync::oneshot;
 
@@ -67,9 +67,8 @@ impl Router {
         let had_topic = self.core.image().topic(level).is_some();
         let mut stays = self.has_overflowed(level).await?;
         let image = self.core.image();
-        let is_fenced = image.feature_level >= FeatureLevel::V3;
         // Only the level's Kafka topic keeps further publishes from the overflow topic.
-        if !stays && is_fenced && !had_topic {
+        if !stays && !had_topic {
             if image.topic(level).is_none() && self.may_create(&image) {
                 self.create(level).await?;
             }
@@ -90,15 +89,13 @@ impl Router {
         // overflow topic.
         self.wait_for_nodes(version, false).await;
         let image = self.core.image();
-        if image.feature_level >= FeatureLevel::V3
-            && let Some(overflow) = image.topic(OVERFLOW_TOPIC)
-        {
+        if let Some(overflow) = image.topic(OVERFLOW_TOPIC) {
             let topics = [&**overflow];
             let fenced = self.fence_topics(&topics, version, 0).await;
             fenced.map_err(|error| PublishError::Transient(error.message))?;
         }
-        // A level that is in both topics has already moved, below feature level 3, and must not
-        // move back.
+        // A level that is in both topics was moved by a release before 0.3.0, and must not move
+        // back.
         Ok(self.has_publishes(OVERFLOW_TOPIC, level).await?
             && !self.has_publishes(level, level).await?)
     }

@@ -4,13 +4,9 @@ use mainstem_broker_core::{core::is_legal_topic_name, topics::limits};
 use mainstem_broker_mapping::{self as mapping, filter, topic};
 use mainstem_broker_security::AdminError;
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
-use mainstem_metadata::{
-    FeatureLevel, Image, TopicOrigin, apply::MQTT_ROUTES_MAX, mqtt_routes::RoutePattern,
-};
+use mainstem_metadata::{Image, TopicOrigin, apply::MQTT_ROUTES_MAX, mqtt_routes::RoutePattern};
 
 use super::{NewRoute, Router, admin::invalid};
-
-const NEEDS_LEVEL: &str = ", or upgrade every node to feature level 3";
 
 /// Parses a filter and a key template. Fails if either is malformed, or if the filter names the
 /// broker's own topics.
@@ -39,23 +35,20 @@ pub(super) fn place_in_list(
     for (index, route) in all.filter(|(_, route)| route.is_active()) {
         let earlier = &route.pattern;
         let is_narrower = filter::covers(earlier.plain(), new.plain());
-        let (relation, advice) = match (is_narrower, filter::covers(new.plain(), earlier.plain())) {
-            (false, false) => continue,
-            (true, true) => ("shadows, and is the same as,", ""),
-            _ if image.feature_level >= FeatureLevel::V3 => {
-                before = before.or(is_narrower.then_some(index));
-                continue;
-            }
-            (true, false) => ("would never match: it is shadowed by", NEEDS_LEVEL),
-            (false, true) => ("matches every topic of, and so shadows,", NEEDS_LEVEL),
-        };
+        if !is_narrower {
+            continue;
+        }
 
-        return Err(invalid(format!(
-            "the filter {} {relation} the earlier route {} to {}; remove that route first{advice}",
-            new.filter(),
-            earlier.filter(),
-            route.topic
-        )));
+        if filter::covers(new.plain(), earlier.plain()) {
+            return Err(invalid(format!(
+                "the filter {} shadows, and is the same as, the earlier route {} to {}; remove \
+                 that route first",
+                new.filter(),
+                earlier.filter(),
+                route.topic
+            )));
+        }
+        before = before.or(Some(index));
     }
 
     // The metadata checks this limit again, but only after the route's topic is created.

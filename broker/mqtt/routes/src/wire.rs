@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! MQTT_ROUTES call   version, the metadata version to wait for (u64)   -> version
-//!   from level 3     ..., 1: then drain the forwarding queues          -> version
+//!                    ..., 1: then drain the forwarding queues          -> version
 //!                    ..., 2, floor (u64), partition: then fence it     -> version, its end
 //!                    ..., 3                                            -> version, that of the routes (u64)
 //! ```
@@ -20,7 +20,7 @@ pub(super) struct RoutesCall {
     pub(super) operation: Option<RoutesOperation>,
 }
 
-/// The operations that exist from feature level 3.
+/// What a node does once it has applied the metadata.
 #[derive(Clone, Copy)]
 pub(super) enum RoutesOperation {
     /// Waits for the publishes that the node is forwarding.

@@ -5,8 +5,8 @@
 //! topic from the beginning would give a connected subscriber the messages of earlier closures, and
 //! a lag for which the subscriber can be disconnected.
 //!
-//! From feature level 3, the first publish records the closure in the metadata, and the closure's
-//! boundary is the start offset.
+//! The first publish records the closure in the metadata, and the closure's boundary is the start
+//! offset.
 
 use std::{
     collections::BTreeMap,

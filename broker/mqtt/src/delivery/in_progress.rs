@@ -70,8 +70,7 @@ impl InProgress {
     }
 
     /// Appends the open transactions to the encoding of a stored plain or shared subscription, as
-    /// the last field. An empty set writes nothing, and the set is always empty below feature level
-    /// 3.
+    /// the last field. An empty set writes nothing.
     pub(crate) fn write(&self, writer: &mut Writer) {
         if self.0.is_empty() {
             return;

@@ -55,7 +55,7 @@ pub struct ListedDevice {
     #[serde(flatten)]
     pub session: Session,
     /// The number of messages that wait for this session: the [`Backlog`](super::Backlog), plus the
-    /// messages in flight if the session is offline. `None` below feature level 4.
+    /// messages in flight if the session is offline.
     pub waiting: Option<MessageCount>,
     /// The time and reason of this client's last disconnect. `None` if no node remembers one.
     pub last_disconnect: Option<LastDisconnect>,

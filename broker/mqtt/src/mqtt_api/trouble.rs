@@ -47,7 +47,7 @@ pub struct DeviceVerdict {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Diagnosis {
-    /// `None` below feature level 5, or if no node knows the client id.
+    /// `None` if no node knows the client id.
     pub verdict: Option<DeviceVerdict>,
     /// Up to 1,000 subscriptions that the caller may see, beginning with the withheld ones.
     pub subscriptions: Vec<GrantedSubscription>,

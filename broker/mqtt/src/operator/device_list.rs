@@ -102,8 +102,7 @@ impl MqttAdmin {
     /// no message waits.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a bad limit or cursor, or [`Error::Unavailable`] for `only_waiting`
-    /// below feature level 4.
+    /// [`Error::Invalid`] for a bad limit or cursor.
     pub fn devices<'a>(
         &'a self,
         caller: &'a Caller,
@@ -113,20 +112,6 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<Page<ListedDevice>, Error>> {
         Box::pin(async move {
             let range = paging.range()?;
-            if let Err(error) = self.check_counts_waiting() {
-                if only_waiting {
-                    return Err(error);
-                }
-                let page = self.sessions(caller, of, paging).await?;
-                return Ok(page.filter_map(|session| {
-                    Some(ListedDevice {
-                        session,
-                        waiting: None,
-                        last_disconnect: None,
-                        trouble: None,
-                    })
-                }));
-            }
             let limit = range.limit;
             let search = of.search.clone();
             let request = Request::Devices(DeviceSearch {

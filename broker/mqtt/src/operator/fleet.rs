@@ -11,9 +11,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_broker_core::{gauges::count, query::common::Error};
+use mainstem_broker_core::gauges::count;
 use mainstem_env::{BoxFuture, metric};
-use mainstem_metadata::FeatureLevel;
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use serde::{Deserialize, Serialize};
@@ -154,12 +153,8 @@ impl WaitingTotals {
 impl MqttAdmin {
     /// Returns the cluster's numbers of online and offline MQTT sessions, and of the messages that
     /// wait for offline sessions. The cost does not depend on the number of sessions.
-    ///
-    /// # Errors
-    /// [`Error::Unavailable`] below feature level 4.
-    pub fn fleet(&self) -> BoxFuture<'_, Result<Fleet, Error>> {
+    pub fn fleet(&self) -> BoxFuture<'_, Fleet> {
         Box::pin(async move {
-            self.check_counts_waiting()?;
             let answers = self
                 .ask_all(Request::Fleet)
                 .await
@@ -185,23 +180,14 @@ impl MqttAdmin {
                 })
             });
 
-            Ok(Fleet {
+            Fleet {
                 online: parts().map(|part| part.online).sum(),
                 offline: parts().map(|part| part.offline).sum(),
                 dormant: parts().map(|part| part.dormant).sum(),
                 waiting,
                 unreachable: answers.unreachable,
-            })
+            }
         })
-    }
-
-    /// Fails unless every node understands the requests that count waiting messages.
-    pub(super) fn check_counts_waiting(&self) -> Result<(), Error> {
-        if self.0.core.image().feature_level >= FeatureLevel::V4 {
-            return Ok(());
-        }
-        let text = "waiting messages are not counted until the whole cluster is upgraded";
-        Err(Error::Unavailable(text.to_owned()))
     }
 
     pub(super) fn own_fleet(&self) -> NodeFleet {

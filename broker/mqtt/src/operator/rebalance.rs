@@ -14,7 +14,6 @@ use mainstem_broker_core::{
     query::{common::Error, fanout},
 };
 use mainstem_env::BoxFuture;
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::BrokerId;
 use parking_lot::Mutex;
 
@@ -117,8 +116,8 @@ impl MqttAdmin {
     /// client gets DISCONNECT 0x9C. Its will is published as after any close by the server.
     ///
     /// # Errors
-    /// [`Error::Conflict`] while another rebalance runs. [`Error::Unavailable`] below feature level
-    /// 6, or if a node that the step needs does not answer.
+    /// [`Error::Conflict`] while another rebalance runs. [`Error::Unavailable`] if a node that the
+    /// step needs does not answer.
     pub fn rebalance<'a>(
         &'a self,
         caller: &'a Caller,
@@ -126,11 +125,6 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<ClientCounts, Error>> {
         Box::pin(async move {
             let core = &self.0.core;
-            if core.image().feature_level < FeatureLevel::V6 {
-                let text = "clients are not rebalanced until the whole cluster is upgraded to \
-                            feature level 6";
-                return Err(Error::Unavailable(text.to_owned()));
-            }
             if let Some(moves) = &step.disconnect {
                 self.check_moves(moves, step.run)?;
             }

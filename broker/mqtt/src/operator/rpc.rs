@@ -39,11 +39,9 @@ pub(crate) enum Request {
         range: Range,
     },
     /// Asks a node to measure the shared subscriptions that it coordinates among these filters.
-    /// From feature level 5.
     Shared(Vec<String>),
     Session(String),
     Device(String),
-    /// From feature level 5.
     Trouble(TroubleRequest),
     Kick(String),
     Delete(String),
@@ -66,21 +64,18 @@ pub(crate) enum Request {
     /// Asks for the part of `Devices` that is at an address. An older node would ignore a new key
     /// of `Devices`, and list all its sessions.
     DevicesAt(AddressPattern, DeviceSearch),
-    /// Cancels delayed messages by id. From feature level 3.
+    /// Cancels delayed messages by id.
     CancelDelayed(Vec<String>),
-    /// Asks a node for a page of its MQTT sessions, each with the count of waiting messages. From
-    /// feature level 4.
+    /// Asks a node for a page of its MQTT sessions, each with the count of waiting messages.
     Devices(DeviceSearch),
-    /// Asks for the last disconnect of each client id. From feature level 4.
+    /// Asks for the last disconnect of each client id.
     LastDisconnects(Vec<String>),
     /// Asks a node for its numbers of online and offline MQTT sessions and of waiting messages.
-    /// From feature level 4.
     Fleet,
-    /// Asks a node for its number of connected clients, for a rebalance. From feature level 6.
+    /// Asks a node for its number of connected clients, for a rebalance.
     CountClients,
-    /// Takes or renews the lease of the rebalance with this number. From feature level 6.
+    /// Takes or renews the lease of the rebalance with this number.
     RenewRebalance(u32),
-    /// From feature level 6.
     MoveClients(MoveClients),
     /// Asks a node to end the sessions of a banned user, and to forget the user's incidents. An
     /// older node rejects the request, and is reported as unreachable.

@@ -345,9 +345,8 @@ impl<'a> CopyTerm<'a> {
         let source = self.source.topic;
         let next = self.next;
         let now = TimestampMs(self.core.env.wall_ms());
-        let format = HeaderFormat::of(self.core);
         let encode = |PresenceOutput { client, id, value }: PresenceOutput| {
-            let stamp = format.opaque(&CopyStamp { source, next, id }.encode());
+            let stamp = HeaderFormat::opaque(&CopyStamp { source, next, id }.encode());
             let headers = [(HEADER, Some(&stamp[..]))];
             let record = EncodedRecord::new(Some(client.as_bytes()), value.as_deref(), headers);
             (record, now)

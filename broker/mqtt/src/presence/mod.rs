@@ -30,7 +30,7 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_mqtt_base::partitions_of;
 use mainstem_env::metric;
-use mainstem_metadata::{FeatureLevel, Image, PRESENCE_TOPIC, TopicOrigin};
+use mainstem_metadata::{Image, PRESENCE_TOPIC, TopicOrigin};
 use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use parking_lot::Mutex;
 use prometheus::IntGauge;
@@ -190,9 +190,7 @@ impl Reporter {
         let core = &self.core;
         let image = self.core.image();
         // A gateway's configuration must not decide this, and a restore brings its own topic.
-        let may_create = image.feature_level >= FeatureLevel::V3
-            && !core.node.is_gateway()
-            && !image.is_restoring();
+        let may_create = !core.node.is_gateway() && !image.is_restoring();
         if !may_create
             || !core.config_admin.wants_presence()
             || image.topic(PRESENCE_TOPIC).is_some()

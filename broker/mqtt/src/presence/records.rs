@@ -1,4 +1,4 @@
-//! The record formats of presence, all from feature level 3.
+//! The record formats of presence.
 //!
 //! ```text
 //! __mqtt_sessions  12  -> an event: format, the connection's id, its JSON with `seq` 0

@@ -112,17 +112,16 @@ impl Publisher {
         self.append_for(None, Some(order), sender, publish)
     }
 
-    /// Like [`Publisher::append_in`]. With the `guard` of a link, the message is stored only while
-    /// this node owns that link.
+    /// Like [`Publisher::append_in`]. The message is stored only while this node owns the link of
+    /// `guard`.
     pub fn append_guarded<'a>(
         &'a self,
-        guard: Option<&'a Guard>,
+        guard: &'a Guard,
         order: &'a mut AppendOrder,
         sender: Sender<'a>,
         publish: Publish,
     ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
-        let claim = guard.map(|guard| guard as &dyn SessionClaim);
-        self.append_for(claim, Some(order), sender, publish)
+        self.append_for(Some(guard), Some(order), sender, publish)
     }
 
     /// Like [`Publisher::append`]. A message of a `session` is stored only while this node owns the

@@ -5,7 +5,7 @@ use mainstem_broker_mqtt_base::{Publish, PublishError};
 use mainstem_broker_mqtt_delayed::{Envelope, Submitter};
 use mainstem_broker_security::{MqttRights, PublishKind};
 use mainstem_log::{Ack, Append, Qos2Id};
-use mainstem_metadata::{FeatureLevel, schemas::OnInvalid};
+use mainstem_metadata::schemas::OnInvalid;
 
 use super::{Destination, PublishAuthor, Publisher, check::Check};
 
@@ -63,8 +63,7 @@ impl Publisher {
                 topic: target.to_owned(),
                 ..publish.clone()
             },
-            empty_is_tombstone: publish.payload.is_empty()
-                && (empty_is_tombstone || self.core.image().feature_level < FeatureLevel::V6),
+            empty_is_tombstone: publish.payload.is_empty() && empty_is_tombstone,
             client_id: from.client_id.into(),
             address: from.address,
             accepted_ms: self.delayed.accepted_ms(&publish.topic, due_ms),

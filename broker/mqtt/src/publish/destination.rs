@@ -8,7 +8,7 @@ use mainstem_broker_mqtt_base::PublishError;
 use mainstem_broker_mqtt_routes::{Stamp, Via, check_write};
 use mainstem_broker_security::MqttRights;
 use mainstem_config::{BATCH_BYTES_MAX, TopicConfig};
-use mainstem_metadata::{FeatureLevel, Image, Topic};
+use mainstem_metadata::{Image, Topic};
 use mainstem_record::{BATCH_HEADER_BYTES, PartitionId, PartitionIndex};
 
 use super::{Publisher, RECORD_FRAME_BYTES_MAX, check::Check};
@@ -106,7 +106,6 @@ impl Destination {
     /// Whether the Kafka topic shows QoS 0 publishes before it syncs them.
     pub(crate) fn defers_syncs(&self, core: &Core) -> bool {
         self.topic.replication_factor == 1
-            && core.image().feature_level >= FeatureLevel::V5
             && core.partitions.topic_config(&self.topic).has_auto_flush()
     }
 

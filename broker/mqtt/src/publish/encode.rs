@@ -1,8 +1,6 @@
 //! Encodes a publish as a Kafka record, with the headers that the cluster's feature level and the
 //! configuration call for.
 
-use std::sync::atomic::Ordering;
-
 use mainstem_broker_core::LoginRights;
 use mainstem_broker_mapping::{
     Encode, HeaderFormat, MessageProperties, User, encode, encode_birth, sparkplug,
@@ -99,21 +97,13 @@ impl Publisher {
 
     /// Returns the header format of new records, which decides the headers that are text.
     pub(crate) fn header_format(&self) -> HeaderFormat {
-        if self.writes_text_headers.load(Ordering::Relaxed) {
-            return HeaderFormat::at_level_4(self.core.config.mqtt.header_format);
-        }
-        let format = HeaderFormat::of(&self.core);
-        if format > HeaderFormat::Binary {
-            self.writes_text_headers.store(true, Ordering::Relaxed);
-        }
-        format
+        HeaderFormat::of(self.core.config.mqtt.header_format)
     }
 
     /// Whether the record of every publish names its user.
     #[inline]
     pub(crate) fn always_names_user(&self) -> bool {
         self.core.config.mqtt.header_user == UserHeader::All
-            && self.core.image().feature_level >= FeatureLevel::V6
     }
 
     /// Returns the user that a record may name as its publisher, or `None` without security.
@@ -130,6 +120,5 @@ impl Publisher {
             && sparkplug::is_birth(mqtt_topic)
             && (self.core.config.mqtt.sparkplug_certificates || self.always_names_user())
             && !destination.is_dead_letter()
-            && self.core.image().feature_level >= FeatureLevel::V6
     }
 }

@@ -23,10 +23,7 @@ mod enqueue;
 mod repeat;
 mod validate;
 
-use std::{
-    fmt::Display,
-    sync::{Arc, atomic::AtomicBool},
-};
+use std::{fmt::Display, sync::Arc};
 
 use mainstem_broker_core::Core;
 use mainstem_broker_mqtt_base::PublishError;
@@ -54,9 +51,6 @@ pub struct Publisher {
     pub(crate) retained: Arc<Retained>,
     pub(crate) delayed: Arc<Delayed>,
     pub(crate) schemas: SchemaChecks,
-    /// True once the cluster has reached feature level 4, from which MQTT properties may be written
-    /// as text headers. The flag saves each publish a metadata lookup.
-    pub(crate) writes_text_headers: AtomicBool,
 }
 
 // === impl Publisher ===

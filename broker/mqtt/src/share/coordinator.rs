@@ -28,7 +28,7 @@ use super::{
     metrics::ShareMetrics,
     name::SharedFilter,
     outbox::Outbox,
-    protocol::{Event, JoinId, Request, is_cluster_wide},
+    protocol::{Event, JoinId, Request},
     registry::GroupRegistry,
     takes::PendingTake,
 };
@@ -63,17 +63,13 @@ pub(crate) struct Coordinator {
     pub(super) local: Arc<Peer>,
 }
 
-/// The reason why this node coordinates a shared subscription: the node leads the group's partition
-/// of `__mqtt_sessions`, or each node runs its own groups. The group ends at this node when the
-/// reason no longer holds.
+/// The period for which this node leads a shared subscription's partition of `__mqtt_sessions`, and
+/// so coordinates the group. The group ends at this node with the term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CoordinatorTerm {
-    /// Below feature level 2, each node coordinates a shared subscription separately for the
-    /// members connected to it.
-    Node,
-    /// This node coordinates the shared subscription because it has led this partition of
-    /// `__mqtt_sessions` since this epoch.
-    Leader(PartitionIndex, LeaderEpoch),
+pub(super) struct CoordinatorTerm {
+    pub(super) index: PartitionIndex,
+    /// The epoch since which this node has led the partition.
+    since: LeaderEpoch,
 }
 
 /// A node that has members in this coordinator's shared subscriptions, with the queue of events for
@@ -205,8 +201,7 @@ impl Coordinator {
     /// `None` unless this node is the group's coordinator.
     fn join(self: &Arc<Self>, name: &Arc<str>, consumer: Consumer) -> Option<Arc<Group>> {
         let term = CoordinatorTerm::of(self, name)?;
-        let is_local = Arc::ptr_eq(&consumer.peer, &self.local);
-        if self.sessions.is_closing() || (term == CoordinatorTerm::Node && !is_local) {
+        if self.sessions.is_closing() {
             return None;
         }
         let mut groups = self.groups.lock();
@@ -222,7 +217,7 @@ impl Coordinator {
     /// Passes a session's request for QoS 2 messages to the shared subscription `name`, if this
     /// node is the group's coordinator.
     fn ask(self: &Arc<Self>, name: &Arc<str>, question: PendingTake) {
-        let Some(term @ CoordinatorTerm::Leader(..)) = CoordinatorTerm::of(self, name) else {
+        let Some(term) = CoordinatorTerm::of(self, name) else {
             return;
         };
         let mut groups = self.groups.lock();
@@ -258,7 +253,7 @@ impl Coordinator {
         let mut changes = self.core.metadata.changes();
         let mut seen = None;
         while changes.changed().await.is_ok() {
-            let present = Some((is_cluster_wide(&self.core), self.registry.store.led()));
+            let present = Some(self.registry.store.led());
             if present == seen {
                 continue;
             }
@@ -274,9 +269,7 @@ impl Coordinator {
     fn load_abandoned(self: &Arc<Self>) {
         for name in self.registry.without_subscribers() {
             let is_loaded = self.groups.lock().contains_key(&name);
-            if !is_loaded
-                && let Some(term @ CoordinatorTerm::Leader(..)) = CoordinatorTerm::of(self, &name)
-            {
+            if !is_loaded && let Some(term) = CoordinatorTerm::of(self, &name) {
                 let start = || Group::start(self, name.clone(), term);
                 self.groups.lock().entry(name.clone()).or_insert_with(start);
             }
@@ -321,27 +314,22 @@ impl Coordinator {
 // === impl CoordinatorTerm ===
 
 impl CoordinatorTerm {
-    /// Returns the authority by which this node would coordinate the shared subscription `name`
-    /// from now on, or `None` if another node is the coordinator.
+    /// Returns the term in which this node would coordinate the shared subscription `name` from now
+    /// on, or `None` if another node is the coordinator.
     pub(super) fn of(coordinator: &Coordinator, name: &str) -> Option<Self> {
-        if !is_cluster_wide(&coordinator.core) {
-            return Some(Self::Node);
-        }
         let store = &coordinator.registry.store;
         let index = store.partition_of(name.as_bytes());
-        let epoch = coordinator
+        let since = coordinator
             .core
             .image()
             .partition(store.partition_id(index))?
             .epoch();
-        Some(Self::Leader(index, epoch)).filter(|term| term.holds(coordinator))
+        Some(Self { index, since }).filter(|term| term.holds(coordinator))
     }
 
     pub(super) fn holds(self, coordinator: &Coordinator) -> bool {
-        match self {
-            Self::Node => !is_cluster_wide(&coordinator.core),
-            Self::Leader(index, since) => coordinator.registry.store.leads_since(index, since),
-        }
+        let store = &coordinator.registry.store;
+        store.leads_since(self.index, self.since)
     }
 }
 

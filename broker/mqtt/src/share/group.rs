@@ -282,13 +282,10 @@ impl Group {
         self.resume(state);
     }
 
-    /// Ends the shared subscription at this node if the node is no longer the coordinator. A node's
-    /// own group from below feature level 2 first hands its position over.
+    /// Ends the shared subscription at this node if the node is no longer the coordinator.
     pub(super) fn check_term(&self, coordinator: &Coordinator) {
-        match self.term {
-            term if term.holds(coordinator) => {}
-            CoordinatorTerm::Node => self.changed.notify_one(),
-            CoordinatorTerm::Leader(..) => _ = self.end_if(coordinator, |_| true),
+        if !self.term.holds(coordinator) {
+            self.end_if(coordinator, |_| true);
         }
     }
 

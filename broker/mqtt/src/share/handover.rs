@@ -23,16 +23,11 @@ use std::{
 };
 
 use mainstem_env::BoxFuture;
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId, PartitionIndex};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{
-    coordinator::{Coordinator, CoordinatorTerm},
-    group::Group,
-    records::Handover,
-};
+use super::{coordinator::Coordinator, group::Group, records::Handover};
 use crate::limits::{SHARE_HANDOVER_KEPT_FOR, SHARE_PARK_WAIT};
 
 /// The partitions of `__mqtt_sessions` whose leadership this node is handing over.
@@ -64,9 +59,7 @@ pub(super) fn park_before_moves(coordinator: &Arc<Coordinator>) {
         let weak = weak.clone();
         Box::pin(async move {
             let coordinator = weak.upgrade()?;
-            let is_due = id == coordinator.registry.store.partition_id(id.index)
-                && coordinator.core.image().feature_level >= FeatureLevel::V6;
-            if !is_due {
+            if id != coordinator.registry.store.partition_id(id.index) {
                 return None;
             }
             let departure: Arc<dyn Send + Sync> = coordinator.begin_departure(id.index);
@@ -82,11 +75,8 @@ pub(super) fn park_before_moves(coordinator: &Arc<Coordinator>) {
 impl Coordinator {
     /// Whether `group` has to be parked, because its partition is about to get another leader.
     pub(super) fn is_departing(&self, group: &Group) -> bool {
-        let CoordinatorTerm::Leader(index, _) = group.term else {
-            return false;
-        };
         let departures = self.departures.0.lock();
-        let departure = departures.get(&index);
+        let departure = departures.get(&group.term.index);
         departure.is_some_and(|departure| departure.strong_count() > 0)
     }
 
@@ -131,8 +121,7 @@ impl Coordinator {
 
     fn groups_of(&self, index: PartitionIndex) -> Vec<Arc<Group>> {
         let mut groups = self.all();
-        groups
-            .retain(|group| matches!(group.term, CoordinatorTerm::Leader(own, _) if own == index));
+        groups.retain(|group| group.term.index == index);
         groups
     }
 }

@@ -14,13 +14,13 @@ use std::{
 
 use mainstem_broker_core::{
     ErrorCode,
-    coordinator::{Batch, KeyValue, StateLog, code_of},
+    coordinator::{Batch, KeyValue, StateLog},
     share::{Ledger, LedgerViolation, Progress},
 };
 use mainstem_record::{Member as Node, Offset};
 
 use super::{
-    coordinator::{Coordinator, CoordinatorTerm},
+    coordinator::Coordinator,
     group::{Group, GroupState},
     name::filter_of,
     protocol::Event,
@@ -107,12 +107,13 @@ impl Lifecycle<'_> {
         let coordinator = self.coordinator;
         let group = self.group;
         if !group.term.holds(coordinator) {
-            return self.hand_over().await.map(ControlFlow::Break);
+            return Ok(ControlFlow::Break(()));
         }
 
         if !self.is_loaded {
             self.load().await?;
-        } else if group.term != CoordinatorTerm::Node {
+        } else {
+            // A restore can bring the positions that a release before 0.2.0 has stored.
             let is_new =
                 |kind, offset| kind != GroupRecordKind::Checkpoint && offset >= self.merged_to;
             self.merge(self.registry.records(&group.name, is_new));
@@ -157,33 +158,22 @@ impl Lifecycle<'_> {
     async fn load(&mut self) -> Result<(), ErrorCode> {
         let registry = self.registry;
         let name = &self.group.name;
-        let mut is_complete = false;
-        if let CoordinatorTerm::Leader(index, _) = self.group.term {
-            // Uncommitted records of earlier leaders will be committed, so they count.
-            let partition = self
-                .coordinator
-                .core
-                .partitions
-                .partition(registry.store.partition_id(index))?;
-            self.coordinator
-                .sessions
-                .owners
-                .wait_applied(index, partition.ends().log_end)
-                .await?;
-            let has_records = !registry.records(name, |_, _| true).is_empty();
-            is_complete = has_records || registry.has_caught_up();
-        }
-        if !is_complete {
+        let index = self.group.term.index;
+        let owners = &self.coordinator.sessions.owners;
+
+        // Uncommitted records of earlier leaders will be committed, so they count.
+        let partitions = &self.coordinator.core.partitions;
+        let partition = partitions.partition(registry.store.partition_id(index))?;
+        owners.wait_applied(index, partition.ends().log_end).await?;
+        drop(partition);
+
+        let has_records = !registry.records(name, |_, _| true).is_empty();
+        if !has_records && !registry.has_caught_up() {
             // A partition without a leader must not keep all groups from starting.
-            let _ = registry.catch_up(&self.coordinator.sessions.owners).await;
+            let _ = registry.catch_up(owners).await;
         }
 
-        // This node may not know yet that the feature level has risen, and must not replace the
-        // coordinator's checkpoint.
-        let is_own = |kind, _| {
-            self.group.term != CoordinatorTerm::Node || kind == GroupRecordKind::Positions
-        };
-        self.merge(registry.records(name, is_own));
+        self.merge(registry.records(name, |_, _| true));
 
         let state = &mut *self.group.state.lock();
         if !state.exists
@@ -400,14 +390,12 @@ impl Lifecycle<'_> {
             // I-SHARE-4: no member is admitted before the next checkpoint.
             self.stored_nodes.clear();
         }
-        let is_named =
-            |node: &Node| group.term == CoordinatorTerm::Node || self.stored_nodes.contains(node);
         let is_stored = group
             .state
             .lock()
             .joining
             .iter()
-            .all(|member| is_named(&member.peer.node));
+            .all(|member| self.stored_nodes.contains(&member.peer.node));
         if !is_stored {
             self.checkpoint().await?;
         }
@@ -415,8 +403,7 @@ impl Lifecycle<'_> {
         group.follow(&coordinator.trie);
         let state = &mut *group.state.lock();
         for member in std::mem::take(&mut state.joining) {
-            if group.term == CoordinatorTerm::Node || self.stored_nodes.contains(&member.peer.node)
-            {
+            if self.stored_nodes.contains(&member.peer.node) {
                 state.expected.remove(&member.peer.node);
                 member.send(Event::Joined);
                 state.members.insert(member);
@@ -467,17 +454,14 @@ impl Lifecycle<'_> {
         let coordinator = self.coordinator;
         let group = self.group;
         let order = group.writing.lock().await;
-        let checkpoint = group.snapshot();
-        let Some(kind) = group.checkpoint_kind(coordinator) else {
-            self.checkpoint_at = None;
-            return Ok(());
-        };
-        let checkpoint = checkpoint.map_err(|violation| group.discard(coordinator, violation))?;
+        let discard = |violation| group.discard(coordinator, violation);
+        let checkpoint = group.snapshot().map_err(discard)?;
 
+        let kind = GroupRecordKind::Checkpoint;
         self.stored.insert(kind);
         self.stored_nodes
             .retain(|node| checkpoint.nodes.contains(node));
-        let value = |of: GroupRecordKind| (of == kind).then(|| checkpoint.encode(kind));
+        let value = |of: GroupRecordKind| (of == kind).then(|| checkpoint.encode());
         let checkpoints = self.stored.iter().map(|of| group.record(*of, value(*of)));
         let records = checkpoints.chain(group.state.lock().takes.record(&group.name));
         let appended = group.append(coordinator, records.collect()).await;
@@ -511,21 +495,6 @@ impl Lifecycle<'_> {
             self.stored.clear();
         }
         Ok(())
-    }
-
-    /// Stores the position of a shared subscription that this node ran only for its own members, so
-    /// that the cluster-wide coordinator can continue from there after the feature level has risen
-    /// to 2.
-    async fn hand_over(&self) -> Result<(), ErrorCode> {
-        let group = self.group;
-        if group.term != CoordinatorTerm::Node || !group.state.lock().exists {
-            return Ok(());
-        }
-        group.unfollow(&self.coordinator.trie);
-        let kind = GroupRecordKind::Handover(self.coordinator.core.node_id());
-        let discard = |violation| group.discard(self.coordinator, violation);
-        let record = group.record(kind, Some(group.snapshot().map_err(discard)?.encode(kind)));
-        group.append(self.coordinator, vec![record]).await?.await
     }
 }
 
@@ -573,40 +542,27 @@ impl Group {
         ErrorCode::NotCoordinator
     }
 
-    /// Returns the kind of record in which the shared subscription's checkpoint is stored. Returns
-    /// `None` for a node's own group without persistent members, which does not outlive the node.
-    fn checkpoint_kind(&self, coordinator: &Coordinator) -> Option<GroupRecordKind> {
-        let has_subscribers = || coordinator.registry.has_subscribers(&self.name);
-        match self.term {
-            CoordinatorTerm::Node => has_subscribers().then_some(GroupRecordKind::Positions),
-            CoordinatorTerm::Leader(..) => Some(GroupRecordKind::Checkpoint),
-        }
-    }
-
     fn record(&self, kind: GroupRecordKind, value: Option<bytes::Bytes>) -> KeyValue {
         let key = kind.key(&self.name);
         KeyValue { key, value }
     }
 
-    /// Enqueues a shared subscription's records for `__mqtt_sessions`. A cluster-wide coordinator
-    /// appends only while it still leads the group's partition. The returned future waits until the
-    /// records are durable.
+    /// Enqueues a shared subscription's records for `__mqtt_sessions`. The coordinator appends only
+    /// while it still leads the group's partition. The returned future waits until the records are
+    /// durable.
     async fn append(
         &self,
         coordinator: &Coordinator,
         records: Vec<KeyValue>,
     ) -> Result<mainstem_env::BoxFuture<'static, Result<(), ErrorCode>>, ErrorCode> {
-        let store = &coordinator.registry.store;
-        let index = store.partition_of(self.name.as_bytes());
-        if self.term == CoordinatorTerm::Node {
-            let ticket = store.append_anywhere(index, records).await?;
-            let durable = async { ticket.await.map(drop).map_err(|error| code_of(&error)) };
-            return Ok(Box::pin(durable));
-        }
         if !self.term.holds(coordinator) {
             return Err(ErrorCode::NotCoordinator);
         }
-        let enqueued = store.enqueue(index, Batch::Plain(records)).await?;
+
+        let store = &coordinator.registry.store;
+        let enqueued = store
+            .enqueue(self.term.index, Batch::Plain(records))
+            .await?;
         Ok(Box::pin(async { enqueued.await.map(drop) }))
     }
 
@@ -616,10 +572,9 @@ impl Group {
         let _order = self.writing.lock().await;
         let discard = |violation| self.discard(coordinator, violation);
         if self.needs_checkpoint()
-            && let Some(kind) = self.checkpoint_kind(coordinator)
             && let Ok(checkpoint) = self.snapshot().map_err(discard)
         {
-            let record = self.record(kind, Some(checkpoint.encode(kind)));
+            let record = self.record(GroupRecordKind::Checkpoint, Some(checkpoint.encode()));
             let takes = self.state.lock().takes.record(&self.name);
             let records = [record].into_iter().chain(takes).collect();
             let _ = self.append(coordinator, records).await;

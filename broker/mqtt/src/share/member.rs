@@ -399,24 +399,6 @@ impl CoordinatorLink {
         }
     }
 
-    /// Reports the narrowed members again. A member reports only changes, and its reports do not
-    /// reach another node below feature level 7.
-    pub(super) fn repeat_narrowed(&self) {
-        // A member's lock is taken before this table's, so the table is copied.
-        let members = self.members.lock().clone();
-        for (id, member) in members {
-            let Some(member) = member.upgrade() else {
-                continue;
-            };
-
-            member.update_route(id, |route| {
-                if route.is_narrowed {
-                    route.send(Request::Narrowed(true));
-                }
-            });
-        }
-    }
-
     /// Queues a report to the shared subscription's coordinator that a record is acknowledged,
     /// released or declined. The report joins the previous request if that request still waits and
     /// is of the same kind.

@@ -16,7 +16,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use super::{
     member::{CoordinatorLink, Member},
     name::SharedFilter,
-    protocol::{Event, JoinId, Request, is_cluster_wide},
+    protocol::{Event, JoinId, Request},
     transport,
 };
 use crate::{
@@ -54,15 +54,11 @@ struct MemberTable {
     links: BTreeMap<BrokerId, Arc<CoordinatorLink>>,
 }
 
-/// Returns the node that coordinates the shared subscription `name` for this node's members, or
-/// `None` if the group has no coordinator.
+/// Returns the node that coordinates the shared subscription `name`, or `None` if the group has no
+/// coordinator.
 fn coordinator_of(sessions: &Sessions, name: &str) -> Option<BrokerId> {
     let store = &sessions.store;
-    if is_cluster_wide(&sessions.core) {
-        store.coordinator(store.partition_of(name.as_bytes()))
-    } else {
-        Some(sessions.core.node_id())
-    }
+    store.coordinator(store.partition_of(name.as_bytes()))
 }
 
 /// Waits until the coordinators have admitted all of the shared subscription `members`, and returns
@@ -175,15 +171,6 @@ impl Members {
     pub(super) fn get(&self, entry: &SessionEntry, group: &SharedFilter) -> Option<Arc<Member>> {
         let key = (entry.number, group.name.clone());
         self.table.lock().active.get(&key).cloned()
-    }
-
-    /// Whether a session other than `entry` is a member of the group `name` at this node.
-    pub(super) fn has_other_member(&self, name: &str, entry: &SessionEntry) -> bool {
-        let table = self.table.lock();
-        table
-            .active
-            .keys()
-            .any(|(number, group)| **group == *name && *number != entry.number)
     }
 
     /// Applies the events that a shared subscription coordinator has sent to this node's members.

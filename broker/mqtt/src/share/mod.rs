@@ -5,7 +5,7 @@
 //! `__mqtt_sessions` partition that the group's name hashes to. The coordinator follows the log as
 //! a session does, assigns records to members with credit, and checkpoints the unacknowledged
 //! records ([`mainstem_broker_core::share`]). A member's node joins the group, queues the assigned
-//! records, and reports the outcomes. Below feature level 2, each node coordinates its own members.
+//! records, and reports the outcomes.
 //!
 //! ```text
 //!   a member's node          between them           the coordinator's node

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use mainstem_broker_core::share::MemberId;
 use mainstem_config::ShareStrategy;
-use mainstem_metadata::FeatureLevel;
 
 use super::{
     assign::Consumer,
@@ -20,7 +19,6 @@ use super::{
     members::Members,
     name::SharedFilter,
     protocol::{Event, JoinId, Request},
-    records::GroupRecordKind,
 };
 use crate::session::state::SessionEntry;
 
@@ -51,24 +49,9 @@ impl Coordinator {
             return group.is_obstructed_by(&group.state.lock(), &entry.client_id);
         }
 
-        // The coordinator cannot be asked below this level, so any other member counts.
-        if self.core.image().feature_level < FeatureLevel::V7 {
-            return self.has_members_elsewhere(name) || members.has_other_member(name, entry);
-        }
-
         members
             .get(entry, filter)
             .is_some_and(|member| member.check_obstruction(self.core.env.now()))
-    }
-
-    /// Whether the group's checkpoint names another node with members (I-SHARE-2).
-    fn has_members_elsewhere(&self, name: &str) -> bool {
-        let is_checkpoint = |kind, _| kind == GroupRecordKind::Checkpoint;
-        self.registry
-            .records(name, is_checkpoint)
-            .iter()
-            .flat_map(|record| &record.value.nodes)
-            .any(|node| *node != self.local.node)
     }
 }
 

@@ -13,12 +13,10 @@ use std::{ops::AddAssign, sync::Arc};
 
 use bytes::Bytes;
 use mainstem_broker_core::{
-    Core,
     codec::{Decode, Encode, Input, Output, Reader, Varint, Writer, layout},
     share::Outcome,
 };
 use mainstem_broker_mapping::{Message, MessageProperties, QoS};
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
 
 use crate::session::records::Take;
@@ -57,7 +55,7 @@ pub(super) enum Request {
     /// subscription.
     Settle(Outcome, Vec<(PartitionId, Offset)>),
     /// Takes back the acknowledgement of QoS 0 messages that the member has discarded from its queue
-    /// as its membership ends, so that the group assigns them again. From feature level 6.
+    /// as its membership ends, so that the group assigns them again.
     Return(Vec<(PartitionId, Offset)>),
     /// Tells the shared subscription to assign the member no new records. The member keeps the
     /// records that it holds.
@@ -67,16 +65,16 @@ pub(super) enum Request {
     Close,
     /// Asks whether the shared subscription has given QoS 2 messages to this session alone under
     /// `take` (`takes.rs`). With `held`, the group first tries to give the session those records of
-    /// that membership. This is the only request of its id. From feature level 3.
+    /// that membership. This is the only request of its id.
     Take {
         take: Take,
         client_id: Arc<str>,
         held: Option<(JoinId, Vec<(PartitionId, Offset)>)>,
     },
     /// Reports whether an adaptive window makes the member take fewer records than the largest
-    /// window would (`holdup.rs`). From feature level 7.
+    /// window would (`holdup.rs`).
     Narrowed(bool),
-    /// Asks for an [`Event::Obstructs`]. From feature level 7.
+    /// Asks for an [`Event::Obstructs`].
     AskObstructs,
 }
 
@@ -99,12 +97,12 @@ pub(super) enum Event {
         records: Vec<Assigned>,
     },
     /// Tells a narrowed member to lift its window. The member counts as not narrowed until it
-    /// reports otherwise. From feature level 7.
+    /// reports otherwise.
     Lift,
     /// The time for which adaptive windows have held up the QoS 0 messages of the following
-    /// deliveries. From feature level 7.
+    /// deliveries.
     Delayed { delay_ms: i64 },
-    /// Says whether another member waits behind this one (`obstruction.rs`). From feature level 7.
+    /// Says whether another member waits behind this one (`obstruction.rs`).
     Obstructs(bool),
 }
 
@@ -117,11 +115,7 @@ pub(super) struct Assigned {
 }
 
 /// A request or event of shared subscriptions that can be sent over the stream between two nodes.
-pub(super) trait Wire: Encode<Writer> + for<'a> Decode<Reader<'a>> + Send {
-    /// Returns the level from which the message is sent to another node. Below it, the message is
-    /// left out.
-    fn feature_level(&self) -> FeatureLevel;
-}
+pub(super) trait Wire: Encode<Writer> + for<'a> Decode<Reader<'a>> + Send {}
 
 /// The wire encoding of the MQTT message in a record that a shared subscription sends to a member.
 struct Delivered;
@@ -214,26 +208,11 @@ impl Decode<Reader<'_>> for JoinId {
 
 // === impl Request ===
 
-impl Wire for Request {
-    fn feature_level(&self) -> FeatureLevel {
-        match self {
-            Self::Narrowed(_) | Self::AskObstructs => FeatureLevel::V7,
-            Self::Return(_) => FeatureLevel::V6,
-            _ => FeatureLevel::V2,
-        }
-    }
-}
+impl Wire for Request {}
 
 // === impl Event ===
 
-impl Wire for Event {
-    fn feature_level(&self) -> FeatureLevel {
-        match self {
-            Self::Lift | Self::Delayed { .. } | Self::Obstructs(_) => FeatureLevel::V7,
-            _ => FeatureLevel::V2,
-        }
-    }
-}
+impl Wire for Event {}
 
 impl Event {
     /// Returns the bytes that the event's messages take in a queue.
@@ -277,12 +256,6 @@ impl Delivered {
         );
         Some(Arc::new(message))
     }
-}
-
-/// Whether each shared subscription has one coordinator for the whole cluster, which holds from
-/// feature level 2.
-pub(super) fn is_cluster_wide(core: &Core) -> bool {
-    core.image().feature_level >= FeatureLevel::V2
 }
 
 #[cfg(test)]
@@ -431,13 +404,11 @@ mod tests {
     fn golden_shares_of_level_7() {
         let mut golden = Golden::default();
         for request in [Request::Narrowed(true), Request::AskObstructs] {
-            assert_eq!(request.feature_level(), FeatureLevel::V7);
             pin(&mut golden, "request", request);
         }
 
         let delayed = Event::Delayed { delay_ms: 1500 };
         for event in [Event::Lift, delayed, Event::Obstructs(true)] {
-            assert_eq!(event.feature_level(), FeatureLevel::V7);
             pin(&mut golden, "event", event);
         }
         golden.check(env!("CARGO_MANIFEST_DIR"), "shares_level_7");

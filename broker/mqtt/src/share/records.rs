@@ -2,13 +2,16 @@
 //! `{group}/{filter}`.
 //!
 //! ```text
-//! 4 name        -> below feature level 2: per partition the start offset. Any node writes it
+//! 4 name        -> per partition the start offset
 //! 8 name        -> the coordinator's checkpoint: the nodes with members; per partition the next
-//!                  offset, and the offsets below it that are not acknowledged; then, from feature
-//!                  level 3, the transactions that were open at the group's start, until it has passed them;
-//!                  then, from feature level 6, the time and the offsets of a planned hand-over
-//! 9 name, node  -> the same of one node's own group, handed over when the level rises to 2
+//!                  offset, and the offsets below it that are not acknowledged; then the transactions
+//!                  that were open at the group's start, until it has passed them; then the time and
+//!                  the offsets of a planned hand-over
+//! 9 name, node  -> the same of one node's own group
 //! ```
+//!
+//! Kinds 4 and 9 are left by a cluster of feature level 1, in which each node ran a group for its own
+//! members. The coordinator merges them into its checkpoint, and deletes them.
 
 use std::collections::BTreeMap;
 
@@ -88,22 +91,16 @@ impl GroupRecordKind {
 // === impl Checkpoint ===
 
 impl Checkpoint {
-    pub(super) fn encode(&self, kind: GroupRecordKind) -> Bytes {
+    pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT);
-        if kind != GroupRecordKind::Positions {
-            writer.varint(self.nodes.len() as u64);
-            for node in &self.nodes {
-                write_node(&mut writer, *node);
-            }
+        writer.varint(self.nodes.len() as u64);
+        for node in &self.nodes {
+            write_node(&mut writer, *node);
         }
 
         writer.varint(self.partitions.len() as u64);
         for progress in &self.partitions {
             writer.partition(progress.partition);
-            if kind == GroupRecordKind::Positions {
-                writer.offset(progress.start());
-                continue;
-            }
             writer.offset(progress.next);
             writer.varint(progress.pending.len() as u64);
             let mut previous = Offset::ZERO;
@@ -199,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_round_trip_and_positions_keep_the_released_format() {
+    fn records_round_trip_and_released_positions_are_read() {
         let partition = PartitionId {
             topic: TopicId(Uuid::from_bytes([7; 16])),
             index: PartitionIndex(2),
@@ -219,13 +216,12 @@ mod tests {
             GroupRecordKind::Handover(BrokerId(3)),
         ] {
             assert_eq!(GroupRecordKind::of(&kind.key("g/a")), Some((kind, "g/a")));
-            let bytes = checkpoint.encode(kind);
+            let bytes = checkpoint.encode();
             assert_eq!(Checkpoint::decode(kind, &bytes).as_ref(), Some(&checkpoint));
             assert!((0..bytes.len()).all(|cut| Checkpoint::decode(kind, &bytes[..cut]).is_none()));
         }
         assert_eq!(&GroupRecordKind::Positions.key("g/a")[..], b"\x04\x03g/a");
         let released = [&[1, 1][..], &[7; 16], &[2, 5]].concat();
-        assert_eq!(checkpoint.encode(GroupRecordKind::Positions), released);
         let read = Checkpoint::decode(GroupRecordKind::Positions, &released).expect("decodes");
         assert_eq!(read.partitions, [Progress::at(partition, Offset(5))]);
     }
@@ -244,8 +240,8 @@ mod tests {
             ..Checkpoint::default()
         };
         let kind = GroupRecordKind::Checkpoint;
-        let bytes = checkpoint.encode(kind);
-        assert!(bytes.starts_with(&Checkpoint::default().encode(kind)));
+        let bytes = checkpoint.encode();
+        assert!(bytes.starts_with(&Checkpoint::default().encode()));
         assert_eq!(Checkpoint::decode(kind, &bytes), Some(checkpoint));
     }
 }

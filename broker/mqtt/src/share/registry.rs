@@ -224,7 +224,7 @@ impl GroupRegistry {
     }
 
     /// Returns the start offsets of a shared subscription that has subscribers and no checkpoint.
-    /// Below feature level 2, a subscription is stored before the group is.
+    /// A cluster of feature level 1 stored a subscription before its group.
     pub(super) fn starts(&self, name: &str) -> Option<Vec<Progress>> {
         let groups = self.groups.lock();
         let starts = groups

@@ -15,7 +15,7 @@
 //! The tokens are a record of `__mqtt_sessions`, which is written in one batch with each checkpoint:
 //!
 //! ```text
-//! 11 name  -> from feature level 3: client ids, each with the token of its last take that has succeeded
+//! 11 name  -> client ids, each with the token of its last take that has succeeded
 //! ```
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

@@ -15,7 +15,6 @@ use mainstem_broker_core::{
     calls::{Code, Endpoint, Incoming},
     codec,
 };
-use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{PeerStream, Service, StreamReceiver, StreamSender};
 use mainstem_record::Member;
 
@@ -43,16 +42,9 @@ pub(super) async fn run_link(members: &Members, link: &Arc<CoordinatorLink>) -> 
     let stream = peers.open(link.node, Service::MQTT_SHARES, hello);
     let (sender, receiver) = stream.await.ok()?.split();
     let sending = async {
-        let has_reports = || members.core.image().feature_level >= FeatureLevel::V7;
-        let mut has_left_out_reports = !has_reports();
         loop {
             let requests = link.outbox.next().await;
-            if has_left_out_reports && has_reports() {
-                has_left_out_reports = false;
-                link.repeat_narrowed();
-            }
-
-            send(&members.core, &sender, &requests).await?;
+            send(&sender, &requests).await?;
         }
     };
     let handle = |events| members.handle(link, events);
@@ -92,7 +84,7 @@ async fn run_peer(
     let sending = async {
         loop {
             let events = peer.outbox.next().await;
-            send(&coordinator.core, &sender, &events).await?;
+            send(&sender, &events).await?;
             peer.sent(events.iter().map(|(_, event)| event.bytes()).sum());
         }
     };
@@ -107,19 +99,8 @@ async fn run_peer(
 
 /// Sends shared subscription requests or events over a stream between nodes. A body is split into
 /// frames, because a decompressed record may exceed the maximum frame size.
-async fn send<T: Wire + Sync>(
-    core: &Core,
-    sender: &StreamSender,
-    messages: &[(JoinId, T)],
-) -> Option<()> {
-    // A stream shows that the cluster has level 2, even if this node's image does not yet.
-    let level = core.image().feature_level.max(FeatureLevel::V2);
-    let known: Vec<_> = messages
-        .iter()
-        .filter(|(_, message)| message.feature_level() <= level)
-        .collect();
-
-    let mut messages = known.into_iter();
+async fn send<T: Wire + Sync>(sender: &StreamSender, messages: &[(JoinId, T)]) -> Option<()> {
+    let mut messages = messages.iter();
     while messages.len() > 0 {
         let mut body = protocol::encode(&mut messages, SHARE_FRAME_BYTES);
         while !body.is_empty() {

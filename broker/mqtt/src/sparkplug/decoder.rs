@@ -13,7 +13,6 @@ use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration}
 use mainstem_broker_core::{BrokerError, ErrorCode, coordinator::InternalTopic, internal_topics};
 use mainstem_broker_mapping::sparkplug::MESSAGES;
 use mainstem_broker_mqtt_base::partitions_of;
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
 use mainstem_sparkplug::{Decoded, Error, Receipt, Topic, shrink_together};
 use tokio::sync::Notify;
@@ -112,7 +111,7 @@ impl Decoder {
         let core = &self.parts.core;
         let name = internal_topics::SPARKPLUG;
         let image = core.image();
-        if image.feature_level < FeatureLevel::V5 || image.is_restoring() {
+        if image.is_restoring() {
             return None;
         }
         if image.topic(name).is_none()

@@ -12,7 +12,7 @@ use mainstem_broker_mapping::{
 };
 use mainstem_env::metric;
 use mainstem_log::{Ack, Append};
-use mainstem_metadata::{Command, FeatureLevel, Topic, TopicOrigin};
+use mainstem_metadata::{Command, Topic, TopicOrigin};
 use mainstem_record::{EncodedRecord, PartitionId, PartitionIndex, TimestampMs};
 use mainstem_sparkplug::{Error, Reading};
 use prometheus::IntCounter;
@@ -185,8 +185,7 @@ impl<'a> Output<'a> {
     /// Records in the metadata that `topic` holds metrics. The Denies on their sources then also
     /// apply on nodes that lack `mqtt.sparkplug.metrics.topic`, and after that key has changed.
     pub(super) async fn mark(&self, topic: &Topic) -> Result<(), ErrorCode> {
-        let image = self.core.image();
-        if image.feature_level < FeatureLevel::V6 || image.sparkplug_metrics.contains(&topic.id) {
+        if self.core.image().sparkplug_metrics.contains(&topic.id) {
             return Ok(());
         }
         let command = Command::MarkSparkplugMetrics { topic: topic.id };
@@ -205,7 +204,7 @@ impl<'a> Output<'a> {
             partitions: 1,
             replicas: Replicas::Default,
             origin: TopicOrigin::AutoCreated,
-            configs: choices::for_mqtt(&self.core.config.mqtt, &image),
+            configs: choices::for_mqtt(&self.core.config.mqtt),
         });
         created.await.map_err(|error| error.code)
     }

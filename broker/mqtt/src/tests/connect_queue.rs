@@ -8,7 +8,6 @@ use std::{
 
 use futures_util::{FutureExt, future::join_all};
 use mainstem_broker_core::Protocol;
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{BrokerId, PartitionIndex};
 
 use super::{cluster::Cluster, *};
@@ -26,16 +25,6 @@ async fn start_node() -> Node {
     let mut config = Config::default();
     config.mqtt.sessions_partitions = 2;
     Node::start_with(config).await
-}
-
-/// Starts three nodes, and waits for the feature level from which node 2 asks others for releases.
-async fn start_cluster() -> Cluster {
-    let cluster = Box::pin(Cluster::start()).await;
-    let core = cluster.core(2);
-    let mut images = core.metadata.changes();
-    let raised = images.wait_for(|_| core.image().feature_level >= FeatureLevel::V2);
-    drop(raised.await.expect("the node runs"));
-    cluster
 }
 
 /// Returns `count` client ids whose sessions are stored in the partition `index`.
@@ -99,7 +88,7 @@ fn waiting(mqtt: &Mqtt) -> i64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn claims_are_bounded_and_a_slow_partition_holds_up_only_its_own_clients() {
-    let cluster = start_cluster().await;
+    let cluster = Box::pin(Cluster::start()).await;
     let nodes = cluster.nodes.values().map(|node| &node.mqtt);
     let sessions = &cluster.connections(1).sessions;
     let slow = sessions.store.partition_id(PartitionIndex(0));
@@ -229,7 +218,7 @@ async fn wait_for_an_old_will_holds_no_slot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wait_for_another_nodes_release_holds_no_slot_and_can_be_cancelled() {
-    let cluster = start_cluster().await;
+    let cluster = Box::pin(Cluster::start()).await;
     let (old, new) = (&cluster.nodes[&1].mqtt, &cluster.nodes[&2].mqtt);
     let clients = clients_of(old, 0, SLOTS + 2);
     let _old = connect_all(old, &clients).await;
@@ -251,7 +240,7 @@ async fn wait_for_another_nodes_release_holds_no_slot_and_can_be_cancelled() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn release_keeps_its_turn_after_its_connect_has_gone() {
-    let cluster = start_cluster().await;
+    let cluster = Box::pin(Cluster::start()).await;
     let (old, new) = (&cluster.nodes[&1].mqtt, &cluster.nodes[&2].mqtt);
     let clients = clients_of(old, 0, 1);
     let _old = connect_all(old, &clients).await;

@@ -4,21 +4,16 @@ use std::collections::BTreeMap;
 
 use mainstem_broker_core::topics::{NewTopic, Replicas};
 use mainstem_log::{Ack, Append, Partition, Qos2Id};
-use mainstem_metadata::{FeatureLevel, NewSegment, SegmentFlush, TopicOrigin};
+use mainstem_metadata::{NewSegment, SegmentFlush, TopicOrigin};
 use mainstem_record::{EncodedRecord, SegmentId, TimestampMs};
 
 use super::*;
 
-/// A node at the latest feature level, which writes no periodic checkpoints.
+/// A node that writes no periodic checkpoints.
 pub(crate) async fn start() -> Node {
     let mut config = Config::default();
     config.mqtt.cursor_checkpoint_ms = 3_600_000;
-    let node = Node::start_with(config).await;
-    let mut changes = node.metadata.changes();
-    while node.metadata.image().feature_level < FeatureLevel::LATEST {
-        changes.changed().await.expect("the metadata runs");
-    }
-    node
+    Node::start_with(config).await
 }
 
 fn partition(node: &Node, topic: &str) -> Partition {

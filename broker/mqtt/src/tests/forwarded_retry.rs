@@ -2,7 +2,7 @@
 
 use mainstem_broker_core::routing::Leader;
 use mainstem_log::{Ack, Append, QOS2_HEADER, Qos2Id};
-use mainstem_metadata::{FeatureLevel, TopicOrigin};
+use mainstem_metadata::TopicOrigin;
 use mainstem_peers::{Handler, PeerIdentity, Service};
 use mainstem_record::{EncodedRecord, TimestampMs};
 
@@ -29,8 +29,6 @@ impl Handler for MalformedOnce {
 async fn forwarded_retry_is_stored_once_though_its_session_was_evicted() {
     let cluster = Box::pin(Cluster::start()).await;
     let (sender, leader) = (cluster.core(1), cluster.core(2));
-    let is_latest = |node| cluster.core(node).image().feature_level >= FeatureLevel::LATEST;
-    until("the latest feature level", || (1..=3).all(is_latest)).await;
     let id = cluster.topic_of("t", 2, TopicOrigin::Admin).await;
     let knows_leader = || matches!(sender.routing.leader(id), Leader::At(_));
     until("the sender knows the leader", knows_leader).await;

@@ -16,6 +16,7 @@ mod remote_read;
 mod resubscribe;
 mod retained;
 mod routes;
+mod stored_shares;
 mod violations;
 mod waiting;
 
@@ -143,6 +144,12 @@ impl RunningNode {
         config: &Arc<Config>,
         peers: Option<mainstem_peers::Peers>,
     ) -> Self {
+        // The metadata starts at the floor, and may reach the latest level only afterwards.
+        let mut changes = metadata.changes();
+        while metadata.image().feature_level < mainstem_metadata::FeatureLevel::LATEST {
+            changes.changed().await.expect("the metadata runs");
+        }
+
         let options = LogOptions {
             shards: 1,
             shard_inflight_bytes_max: 1 << 22,

@@ -343,9 +343,6 @@ async fn topic_of_an_undecided_level_waits_for_no_other_key_and_no_other_route()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn persistent_session_gets_its_unsent_retained_messages_after_a_crash() {
     let (mut node, publisher) = start().await;
-    while node.metadata.image().feature_level < mainstem_metadata::FeatureLevel::V3 {
-        Env::real().sleep(Duration::from_millis(10)).await;
-    }
     for topic in ["t/a", "t/b", "u/unasked"] {
         let stored = store(&publisher, retained(topic, topic)).await;
         stored.expect("stored");

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mainstem_broker_core::routing::Leader;
 use mainstem_broker_security::PublishKind;
 use mainstem_metadata::{
-    FeatureLevel, TopicOrigin,
+    TopicOrigin,
     mqtt_routes::{CLOSURE_TOPIC, RouteChange, RoutePattern, TopicOffsets},
 };
 use mainstem_record::{Offset, TopicId};
@@ -130,7 +130,7 @@ async fn publish_of_an_undecided_level_is_rejected_once_the_level_has_its_topic(
         .destination("_x/a", PublishKind::UNKNOWN)
         .await
         .expect("routed");
-    let routed = overflow.stamp.routed.as_mut().expect("feature level 3");
+    let routed = overflow.stamp.routed.as_mut().expect("a routed publish");
     routed.undecided_level = Some(Arc::from("t"));
     assert!(!is_rejected(&node, &overflow, "t/a").await);
     put(&publisher, "t/a", "x", QoS::AtLeastOnce).await;
@@ -251,8 +251,6 @@ async fn opposing_change_settles_the_one_that_its_proposer_has_left() {
 async fn node_that_has_missed_a_change_learns_so_from_the_leader() {
     let cluster = Box::pin(Cluster::start()).await;
     let (reader, leader) = (cluster.core(1), cluster.core(2));
-    let is_latest = |node| cluster.core(node).image().feature_level >= FeatureLevel::LATEST;
-    until("the latest feature level", || is_latest(1) && is_latest(2)).await;
     let id = cluster.topic_of("r", 2, TopicOrigin::Admin).await;
     let knows_leader = || matches!(reader.routing.leader(id), Leader::At(_));
     until("the reader knows the leader", knows_leader).await;

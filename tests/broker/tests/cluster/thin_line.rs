@@ -84,7 +84,7 @@ fn operator_query_waits_behind_a_large_batch() {
         let cluster = Cluster::start(world.clone()).await;
         let (_, sink, _session) = feed_subscriber(&world, &cluster).await;
         cluster.env.sleep(Duration::from_secs(1)).await;
-        let fleet = sink.mqtt().admin().fleet().await.expect("an answer");
+        let fleet = sink.mqtt().admin().fleet().await;
         assert!(fleet.unreachable.is_empty(), "{:?}", fleet.unreachable);
     });
 }

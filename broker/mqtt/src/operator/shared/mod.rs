@@ -14,7 +14,6 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_mapping::topic;
 use mainstem_env::BoxFuture;
-use mainstem_metadata::FeatureLevel;
 
 pub(crate) use self::sampler::ShareLagSampler;
 use self::unfinished::UnfinishedReader;
@@ -72,8 +71,7 @@ impl MqttAdmin {
     /// filter. `topic` selects the matching filters.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a bad topic, limit or cursor, or [`Error::Unavailable`] below feature
-    /// level 5.
+    /// [`Error::Invalid`] for a bad topic, limit or cursor.
     pub fn shared_subscriptions<'a>(
         &'a self,
         caller: &'a Caller,
@@ -83,11 +81,6 @@ impl MqttAdmin {
         Box::pin(async move {
             topic.map_or(Ok(()), check_topic)?;
             let range = paging.range()?;
-            if !self.measures_shared() {
-                let text =
-                    "shared subscriptions are not measured until the whole cluster is upgraded";
-                return Err(Error::Unavailable(text.to_owned()));
-            }
 
             let sight = self.sight(caller);
             let is_selected = |name: &Arc<str>| {
@@ -112,17 +105,11 @@ impl MqttAdmin {
 
     /// Measures a device's shared subscriptions. The result omits those that `caller` may not see.
     pub(super) async fn measure_shared_of(&self, caller: &Caller, device: &mut Device) {
-        if self.measures_shared() {
-            self.measure_shared(&mut device.shared).await;
-        }
+        self.measure_shared(&mut device.shared).await;
         let sight = self.sight(caller);
         device
             .shared
             .retain(|shared| sight.shows_filter(&shared.filter));
-    }
-
-    fn measures_shared(&self) -> bool {
-        self.0.core.image().feature_level >= FeatureLevel::V5
     }
 
     /// Replaces each item with its coordinator's measurement, and returns the nodes that have not answered.

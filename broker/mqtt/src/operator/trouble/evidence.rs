@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use mainstem_metadata::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -43,7 +42,7 @@ pub(crate) struct Evidence {
     /// The last pause of the current connection.
     pub(super) pause: Option<QuotaPause>,
     /// The last publish of the current connection if its publishes all fail. For an offline device,
-    /// the last such publish of any connection. `None` below feature level 6.
+    /// the last such publish of any connection.
     #[serde(default)]
     pub(super) failure: Option<FailedPublish>,
     /// The activity of the present and the remembered connections. An older node reports none.
@@ -96,10 +95,10 @@ impl Evidence {
         is_diagnosis: bool,
     ) -> Option<Self> {
         let incidents = &admin.sessions.incidents;
-        let mut evidence = Self::default();
-        if admin.core.image().feature_level >= FeatureLevel::V6 {
-            evidence.failure = incidents.failure(client_id);
-        }
+        let mut evidence = Self {
+            failure: incidents.failure(client_id),
+            ..Self::default()
+        };
 
         // The session is read first, because a connection's end is noted before the session ends.
         if let Some(view) = admin.view(client_id, Scope::All) {

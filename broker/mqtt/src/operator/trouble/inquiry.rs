@@ -2,11 +2,10 @@
 //! is not asked again, so that the request waits for at most one timeout of that node.
 
 use mainstem_broker_core::query::{
-    common::{Error, Page, Unreachable},
+    common::{Page, Unreachable},
     fanout::{self, Answers},
     page,
 };
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::BrokerId;
 
 use super::{
@@ -28,17 +27,12 @@ pub(super) struct Inquiry<'a> {
 }
 
 impl<'a> Inquiry<'a> {
-    /// Fails unless every node understands the questions.
-    pub(super) fn new(admin: &'a MqttAdmin) -> Result<Self, Error> {
-        if admin.0.core.image().feature_level < FeatureLevel::V5 {
-            let text = "troubled devices are not listed until the whole cluster is upgraded";
-            return Err(Error::Unavailable(text.to_owned()));
-        }
-        Ok(Self {
+    pub(super) fn new(admin: &'a MqttAdmin) -> Self {
+        Self {
             admin,
             answering: None,
             unreachable: Vec::new(),
-        })
+        }
     }
 
     pub(super) async fn ask(&mut self, request: TroubleRequest) -> Answers<TroubleAnswer> {

@@ -37,7 +37,7 @@ impl MqttAdmin {
         Ok(())
     }
 
-    /// Returns 0 if another node counts, and `None` if the count fails, as below feature level 5.
+    /// Returns 0 if another node counts, and `None` if the count fails.
     async fn count_lost(&self) -> Option<usize> {
         let store = &self.0.sessions.sessions.store;
         if !self
@@ -48,7 +48,7 @@ impl MqttAdmin {
         {
             return Some(0);
         }
-        let mut inquiry = Inquiry::new(self).ok()?;
+        let mut inquiry = Inquiry::new(self);
         // The caller's rights decide only which names the verdicts show.
         let caller = Caller::anonymous(Protocol::Admin, (Ipv4Addr::UNSPECIFIED, 0).into(), "");
         let counted = self.count_state(&mut inquiry, &caller, DeviceState::Lost);

@@ -17,7 +17,7 @@ mod verdict;
 use std::cmp::Reverse;
 
 use mainstem_broker_core::{
-    Caller, Core,
+    Caller,
     query::{
         common::{Error, Page, Paging, Unreachable},
         page,
@@ -26,7 +26,6 @@ use mainstem_broker_core::{
 use mainstem_broker_mapping::presence;
 use mainstem_broker_security::FILTER_PREFIX;
 use mainstem_env::BoxFuture;
-use mainstem_metadata::FeatureLevel;
 
 use self::{
     evidence::Evidence,
@@ -41,15 +40,6 @@ use crate::mqtt_api::{
 
 /// The number of suspects that are examined for one page.
 const SUSPECTS_PER_PAGE: usize = 2_000;
-
-/// Returns the troubled states that every node knows.
-fn troubles(core: &Core) -> &'static [DeviceState] {
-    if core.image().feature_level >= FeatureLevel::V6 {
-        &DeviceState::ALL_TROUBLES
-    } else {
-        &DeviceState::TROUBLES
-    }
-}
 
 /// Removes the filters and the topic that the caller may not describe.
 fn hide_filters(sight: &VisibleTopics<'_>, evidence: &mut Evidence) {
@@ -91,7 +81,7 @@ fn cut_to_limit(page: &mut Page<TroubledDevice>, limit: usize) {
 
 impl MqttAdmin {
     /// Returns the verdict on a client id, and the nodes that have not contributed to the verdict.
-    /// The diagnosis is empty for an unknown client id, and below feature level 5.
+    /// The diagnosis is empty for an unknown client id.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad client id.
@@ -102,9 +92,7 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<(Diagnosis, Vec<Unreachable>), Error>> {
         Box::pin(async move {
             check_client_id(client_id)?;
-            let Ok(mut inquiry) = Inquiry::new(self) else {
-                return Ok(Default::default());
-            };
+            let mut inquiry = Inquiry::new(self);
             let mut found = inquiry.evidence(vec![client_id.to_owned()], true).await;
             let mut evidence = found.pop().unwrap_or_default();
             if evidence.connected_at_ms.is_none()
@@ -149,7 +137,8 @@ impl MqttAdmin {
     /// Lists the troubled devices by client id, including the devices that have no session.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a bad limit or cursor, or [`Error::Unavailable`] below feature level 5.
+    /// [`Error::Invalid`] for a bad limit or cursor, or [`Error::Unavailable`] for silent devices
+    /// below feature level 8.
     pub fn troubled<'a>(
         &'a self,
         caller: &'a Caller,
@@ -157,7 +146,7 @@ impl MqttAdmin {
         paging: &'a Paging,
     ) -> BoxFuture<'a, Result<TroubledPage, Error>> {
         Box::pin(async move {
-            let mut inquiry = Inquiry::new(self)?;
+            let mut inquiry = Inquiry::new(self);
             if let Some(seconds) = of.silent_seconds {
                 let mut page = self
                     .silent_page(&mut inquiry, of, seconds.get(), paging)
@@ -194,12 +183,8 @@ impl MqttAdmin {
     ) -> Result<Page<TroubledDevice>, Error> {
         let mut range = paging.range()?;
         range.limit = SUSPECTS_PER_PAGE;
-        let mut states = troubles(&self.0.core).to_vec();
+        let mut states = DeviceState::ALL_TROUBLES.to_vec();
         states.retain(|state| of.state.is_none_or(|wanted| wanted == *state));
-        if states.is_empty() {
-            let text = "this state is not listed until the whole cluster is upgraded";
-            return Err(Error::Unavailable(text.to_owned()));
-        }
 
         let request = TroubleRequest::Suspects {
             states: states.clone(),
@@ -238,17 +223,13 @@ impl MqttAdmin {
         Ok(page)
     }
 
-    /// Returns the verdict on each of the client ids that is in trouble, in the same order. The list
-    /// is empty below feature level 5.
+    /// Returns the verdict on each of the client ids that is in trouble, in the same order.
     pub(super) async fn troubles_of(
         &self,
         caller: &Caller,
         client_ids: Vec<String>,
     ) -> Vec<Option<DeviceVerdict>> {
-        let Ok(mut inquiry) = Inquiry::new(self) else {
-            return Vec::new();
-        };
-        let found = inquiry.evidence(client_ids, false).await;
+        let found = Inquiry::new(self).evidence(client_ids, false).await;
 
         let sight = self.sight(caller);
         let now_ms = self.0.core.env.wall_ms();
@@ -264,23 +245,20 @@ impl MqttAdmin {
 
     /// Takes a device whose session was deleted off the lists of troubled devices.
     pub(super) async fn forget_trouble(&self, client_id: &str) {
-        if let Ok(mut inquiry) = Inquiry::new(self) {
-            let outdated = vec![(client_id.to_owned(), self.0.core.env.wall_ms())];
-            inquiry.ask(TroubleRequest::Forget(outdated)).await;
-        }
+        let outdated = vec![(client_id.to_owned(), self.0.core.env.wall_ms())];
+        let request = TroubleRequest::Forget(outdated);
+        Inquiry::new(self).ask(request).await;
     }
 
     /// Returns the recent failed logins and narrowed subscriptions, and the nodes whose entries are
-    /// missing. Below feature level 5, the lists are empty.
+    /// missing.
     pub fn access_failures<'a>(
         &'a self,
         caller: &'a Caller,
     ) -> BoxFuture<'a, (AccessFailures, Vec<Unreachable>)> {
         Box::pin(async move {
             let mut all = AccessFailures::default();
-            let Ok(mut inquiry) = Inquiry::new(self) else {
-                return (all, Vec::new());
-            };
+            let mut inquiry = Inquiry::new(self);
             for (_, answer) in inquiry.ask(TroubleRequest::AccessFailures).await.answered {
                 if let TroubleAnswer::AccessFailures(part) = answer {
                     all.failed_logins.extend(part.failed_logins);

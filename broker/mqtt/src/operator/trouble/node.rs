@@ -1,4 +1,4 @@
-//! One node's answers to the questions about troubled devices. Most are from feature level 5.
+//! One node's answers to the questions about troubled devices.
 
 use std::{collections::BTreeSet, ops::Bound};
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     evidence::{self, Evidence},
-    silent, troubles,
+    silent,
 };
 use crate::{
     incidents::{LISTED_MS, SuspectSearch},
@@ -176,7 +176,7 @@ fn totals(admin: &SessionAdmin) -> NodeTotals {
     let now_ms = admin.core.env.wall_ms();
     let failed_logins = incidents.failed_logins.lock().count(now_ms);
     let takeovers = incidents.takeovers.lock().count(now_ms);
-    let states = troubles(&admin.core).iter().copied();
+    let states = DeviceState::ALL_TROUBLES.into_iter();
     let noted = admin.core.env.uptime().saturating_sub(incidents.began_at);
     NodeTotals {
         online: admin.sessions.online.len(),

@@ -3,7 +3,7 @@
 use mainstem_broker_core::{Caller, query::common::Error};
 use mainstem_env::BoxFuture;
 
-use super::{SUSPECTS_PER_PAGE, inquiry::Inquiry, troubles, verdict::span};
+use super::{SUSPECTS_PER_PAGE, inquiry::Inquiry, verdict::span};
 use crate::{
     MqttAdmin,
     incidents::RECENT_MS,
@@ -51,18 +51,18 @@ impl MqttAdmin {
     /// cost does not depend on the number of sessions.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] below feature level 5.
+    /// Those of [`MqttAdmin::troubled`], whose pages the count may read.
     pub fn trouble_summary<'a>(
         &'a self,
         caller: &'a Caller,
     ) -> BoxFuture<'a, Result<TroubleSummary, Error>> {
         Box::pin(async move {
-            let mut inquiry = Inquiry::new(self)?;
+            let mut inquiry = Inquiry::new(self);
             let totals = inquiry.totals().await;
 
             let mut counts = Vec::new();
             let mut waves = Vec::new();
-            for &state in troubles(&self.0.core) {
+            for state in DeviceState::ALL_TROUBLES {
                 let CountedState { mut count, recent } =
                     self.count_state(&mut inquiry, caller, state).await?;
                 count.complete &=

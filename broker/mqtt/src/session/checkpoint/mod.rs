@@ -3,9 +3,8 @@
 //!
 //! A session that gets messages is written once per interval. A quiet session passes the records of
 //! all other devices, and would have to pass those records again after a crash. Writing each quiet
-//! session would cost more than its messages do. So from feature level 4, a quiet session's record
-//! refers to a progress record of the node, and only the progress record is written as the tails
-//! move.
+//! session would cost more than its messages do. So a quiet session's record refers to a progress
+//! record of the node, and only the progress record is written as the tails move.
 //!
 //! I-MQTT-13: a progress record passes no message that a referring session has queued, has in
 //! flight without a record of that, or has yet to read. A round upholds the invariant in this
@@ -20,9 +19,9 @@
 //! A session that another node has claimed cannot be written. The session's partition then gets a
 //! new generation, to which the session's record does not refer.
 //!
-//! A session that follows many partitions is quiet in most of them. From feature level 6, its
-//! checkpoint amends the last full one in the partitions where the session has had records, and leaves
-//! the others to the progress record. So a message costs the same among any number of topics.
+//! A session that follows many partitions is quiet in most of them. Its checkpoint amends the last
+//! full one in the partitions where the session has had records, and leaves the others to the
+//! progress record. So a message costs the same among any number of topics.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,7 +31,6 @@ use std::{
 
 use mainstem_broker_core::{Core, coordinator::KeyValue, routing::AccessTicket};
 use mainstem_broker_mqtt_base::PublishError;
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId, PartitionIndex};
 
 use super::{
@@ -211,14 +209,9 @@ impl Checkpoints {
 
     async fn round(&mut self) {
         let mut entries = self.sessions.take_dirty();
-        let may_refer = self.core.image().feature_level >= FeatureLevel::V4;
         // Hold the dispatchers for the whole round, so that no session meets a successor that
         // starts lower.
-        let dispatchers = if may_refer {
-            self.due_dispatchers()
-        } else {
-            None
-        };
+        let dispatchers = self.due_dispatchers();
         let passed: Vec<_> = dispatchers
             .iter()
             .flatten()
@@ -235,7 +228,7 @@ impl Checkpoints {
             entries.sort_by_cached_key(|entry| entry.number);
             entries.dedup_by_key(|entry| entry.number);
         }
-        let failed = self.write_sessions(entries, may_refer).await;
+        let failed = self.write_sessions(entries).await;
         if dispatchers.is_some() {
             self.write_progress(passed, &failed).await;
         }
@@ -352,19 +345,14 @@ impl Checkpoints {
     async fn write_sessions(
         &mut self,
         entries: Vec<Arc<SessionEntry>>,
-        may_refer: bool,
     ) -> BTreeSet<PartitionIndex> {
         let mut writes = Vec::with_capacity(entries.len());
         for (count, entry) in entries.into_iter().enumerate() {
             pace(count).await;
-            writes.push(self.write_session(entry, may_refer).await);
+            writes.push(self.write_session(entry).await);
         }
 
         let mut failed = BTreeSet::new();
-        if !may_refer {
-            return failed;
-        }
-
         let env = &self.core.env;
         let deadline = env.now() + DURABLE_WAIT;
         for SessionWrite {
@@ -400,14 +388,13 @@ impl Checkpoints {
         failed
     }
 
-    async fn write_session(&self, entry: Arc<SessionEntry>, may_refer: bool) -> SessionWrite {
+    async fn write_session(&self, entry: Arc<SessionEntry>) -> SessionWrite {
         let index = self.sessions.owners.part_of(&entry.client_id).index;
         let generation = self.generations[place(index)];
-        let may_amend = self.core.image().feature_level >= FeatureLevel::V6;
         let (epoch, is_online, is_wide) = {
             let state = entry.state.lock();
             let followed = || state.inbox().follower().followed_count();
-            let is_wide = may_amend && state.is_online() && followed() >= AMENDED_PARTITIONS_MIN;
+            let is_wide = state.is_online() && followed() >= AMENDED_PARTITIONS_MIN;
             (state.epoch(), state.is_online(), is_wide)
         };
         let former = if is_wide {
@@ -426,11 +413,7 @@ impl Checkpoints {
                 return Vec::new();
             }
 
-            summary = if may_refer {
-                SessionSummary::of(state, generation)
-            } else {
-                None
-            };
+            summary = SessionSummary::of(state, generation);
             if let (Some(summary), Some(former)) = (&mut summary, &former)
                 && former.generation == generation
             {

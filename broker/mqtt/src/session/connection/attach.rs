@@ -230,10 +230,7 @@ impl Connections {
                 mount_point: mount_point.clone(),
                 expiry_s,
                 will: request.will.clone().map(Box::new),
-                will_origin: request
-                    .will
-                    .as_ref()
-                    .and_then(|_| self.wills.losses.origin()),
+                will_origin: request.will.as_ref().map(|_| self.wills.losses.origin()),
                 session_present,
                 hands_over: request.hands_over,
             });

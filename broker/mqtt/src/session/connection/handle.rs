@@ -11,7 +11,6 @@ use mainstem_broker_mapping::{QoS, User};
 use mainstem_broker_mqtt_base::{Publish, PublishError, SubscribeFilter};
 use mainstem_broker_security::MqttRights;
 use mainstem_env::BoxFuture;
-use mainstem_metadata::FeatureLevel;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{RwLock, mpsc};
 
@@ -283,7 +282,7 @@ impl Session {
                 .iter()
                 .any(|(_, delivery)| delivery.qos == QoS::ExactlyOnce);
             let core = &self.connections.core;
-            let takes = if has_pinned && core.image().feature_level >= FeatureLevel::V3 {
+            let takes = if has_pinned {
                 let packet_ids = sent.iter().map(|(packet_id, _)| *packet_id);
                 state.begin_takes(packet_ids, || core.env.random_u64())
             } else {
@@ -308,12 +307,6 @@ impl Session {
             self.connections.sessions.mark_dirty(&self.entry)
         }
 
-        if has_pinned {
-            let mut state = self.entry.state.lock();
-            let pinned = sent.iter().filter(|(_, delivery)| is_pinned(delivery));
-            // If the connection was detached during the write, other members get the messages.
-            state.acknowledge_to_groups(self.epoch, pinned.map(|(packet_id, _)| *packet_id))?;
-        }
         Ok(Vec::new())
     }
 

@@ -15,7 +15,6 @@ use mainstem_broker_mqtt_base::{Publish, PublishError, Rejection, append_error};
 use mainstem_broker_mqtt_retained::Candidate;
 use mainstem_broker_security::PublishKind;
 use mainstem_log::{Append, Qos2Id};
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::PartitionId;
 use tokio::sync::{mpsc, oneshot};
 
@@ -220,8 +219,7 @@ impl Session {
         let packet_id = publish.packet_id;
         let partition = destination.partition_id(&publish.topic);
         let config = &self.connections.core.config.mqtt;
-        let limit = config.awaiting_rel_max.max(config.receive_maximum);
-        let limit = usize::from(limit.min(self.connections.sessions.unreleased_max()));
+        let limit = usize::from(config.awaiting_rel_max.max(config.receive_maximum));
         let mut state = self.entry.state.lock();
         let now_ms = || self.connections.core.env.wall_ms();
         state.begin_publish(self.epoch, packet_id, partition, limit, now_ms)
@@ -291,14 +289,8 @@ impl Session {
         &self,
         stored: &InboundRef,
     ) -> Result<Option<AccessTicket>, PublishError> {
-        let has_marks = self.connections.sessions.has_intent_marks();
-        let names_partition = self.connections.core.image().feature_level >= FeatureLevel::V3;
         let build = |state: &mut SessionState| {
-            let known = if names_partition {
-                state.inbound().get(&stored.packet_id)
-            } else {
-                None
-            };
+            let known = state.inbound().get(&stored.packet_id);
             let intent = Intent {
                 sequence: stored.sequence,
                 is_stored: false,
@@ -307,7 +299,7 @@ impl Session {
             };
 
             let mut records = Vec::new();
-            if has_marks && state.inbound().len() > QOS2_UNANSWERED_MAX {
+            if state.inbound().len() > QOS2_UNANSWERED_MAX {
                 records = self.entry.marks(state);
             }
             records.push(self.entry.intent(stored.packet_id, intent));

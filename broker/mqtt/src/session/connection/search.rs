@@ -10,7 +10,6 @@ use std::ops::Range;
 
 use mainstem_broker_mqtt_base::PublishError;
 use mainstem_log::Doubt;
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 
 use super::handle::Session;
@@ -26,14 +25,13 @@ impl Session {
     }
 
     /// Returns the part of the log in which an earlier attempt of the QoS 2 publish `packet_id` may
-    /// be stored, so that the leader can detect a duplicate. Returns `None` below feature level 3.
+    /// be stored, so that the leader can detect a duplicate.
     pub(crate) fn doubt(&self, packet_id: u16) -> Option<Doubt> {
         let known = self.entry.state.lock().inbound().get(&packet_id).copied()?;
-        let doubt = Doubt {
+        Some(Doubt {
             since: TimestampMs(known.since_ms?),
             searched_to: known.searched_to,
-        };
-        (self.connections.core.image().feature_level >= FeatureLevel::V3).then_some(doubt)
+        })
     }
 
     /// Searches the log for an earlier attempt of a resent QoS 2 publish that the partition's
@@ -51,11 +49,9 @@ impl Session {
         else {
             return Ok(());
         };
-        let image = self.connections.core.image();
-        if image.feature_level < FeatureLevel::V3 || image.partition(id).is_none() {
+        if self.connections.core.image().partition(id).is_none() {
             return Ok(());
         }
-        drop(image);
 
         let unavailable = || {
             let reason = "failed to search for a resent QoS 2 publish";

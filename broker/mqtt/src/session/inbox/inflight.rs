@@ -225,17 +225,6 @@ impl Inbox {
             .find_map(|flight| flight.take.clone())
     }
 
-    /// Acknowledges a QoS 2 message to its shared subscription once the message is stored as in
-    /// flight and about to be sent. Used below feature level 3.
-    pub(crate) fn take_from_group(&mut self, packet_id: u16) {
-        if let Some(flight) = self.inflight.get_mut(&packet_id)
-            && let InflightSource::Shared(member) = &mut flight.source
-            && let Some(member) = member.take()
-        {
-            member.acknowledge(flight.partition, flight.offset);
-        }
-    }
-
     /// Completes a message that the client has acknowledged. Returns whether the message was in
     /// flight.
     pub(crate) fn completed(&mut self, packet_id: u16) -> bool {

@@ -20,7 +20,6 @@ use mainstem_broker_core::{
     routing::wire::Claim,
 };
 use mainstem_broker_mapping::User;
-use mainstem_metadata::FeatureLevel;
 use mainstem_peers::Service;
 
 use super::{DisplacementAudit, SessionLifecycle, connect_queue::QueuedConnect};
@@ -137,7 +136,7 @@ impl SessionLifecycle {
         Ok(present)
     }
 
-    /// Asks the owner of `claim` to release a session, if that owner is another node and can do so.
+    /// Asks the owner of `claim` to release a session, if that owner is another live node.
     async fn call_owner(
         &self,
         claim: Option<Claim>,
@@ -147,10 +146,7 @@ impl SessionLifecycle {
         displacement: &mut DisplacementAudit<'_>,
     ) -> Result<(), ConnectError> {
         let is_callable = |claim: &Claim| {
-            let image = self.core.image();
-            claim.owner != self.core.me()
-                && is_owner_live(&image, claim.owner)
-                && image.feature_level >= FeatureLevel::V2
+            claim.owner != self.core.me() && is_owner_live(&self.core.image(), claim.owner)
         };
         let Some(claim) = claim.filter(is_callable) else {
             return Ok(());

@@ -6,31 +6,29 @@
 //!
 //! ```text
 //! 0 client             -> the session: id, owner epoch, expiry, connected or since when not, will;
-//!                         then, unless it is anonymous, its user and address; then, from feature level 3,
-//!                         the rights that came with its login, if any did. From feature level 5, bit 1
-//!                         of the will's RETAIN byte announces the will's origin, which follows
-//! 1 client, filter     -> a subscription: options, and where it began in each partition; then, from
-//!                         feature level 3, the transactions that were open there, if any were
+//!                         then, unless it is anonymous, its user and address; then the rights that
+//!                         came with its login, if any did. Bit 1 of the will's RETAIN byte announces
+//!                         the will's origin, which follows
+//! 1 client, filter     -> a subscription: options, and where it began in each partition; then the
+//!                         transactions that were open there, if any were
 //! 2 client, packet id  -> an inbound QoS 2 publish that is not released: its sequence, whether
-//!                         stored; from feature level 3, unless stored, the partition that it goes to,
-//!                         and when it first came
+//!                         stored; unless stored, the partition that it goes to, and when it first came
 //! 3 client             -> outbound: per partition the lowest offset not yet sent, and what is in
 //!                         flight (of QoS 1 possibly stale, of QoS 2 exact); then, if there are any,
-//!                         the replays: each one's filter, FROM and positions; then, from feature
-//!                         level 3, the filters that have retained messages to come, and the walks of
-//!                         those of QoS 2, if any; then, from feature level 4, a reference to a record
-//!                         of kind 14, if it has one
+//!                         the replays: each one's filter, FROM and positions; then the filters that
+//!                         have retained messages to come, and the walks of those of QoS 2, if any;
+//!                         then a reference to a record of kind 14, if it has one
 //! 4, 8, 9              -> shared subscriptions: see `share/records.rs`
 //! 5 client             -> a claim: who owns the session, and its term; then, unless
 //!                         it is anonymous, its user
 //! 6 vector id          -> an offset vector ([`vector`]), to which records of kinds 1 and 3 of its
 //!                         partition refer in format 2 ([`packed`])
-//! 10 client, epoch     -> from feature level 3: a will that is not stored though its client is back, or
+//! 10 client, epoch     -> a will that is not stored though its client is back, or
 //!                         one of QoS 2 that is being published, as the record of kind 0 of its
 //!                         connection; QoS byte 3 means QoS 2, followed by a partition and a time
 //! 11                   -> shared subscriptions: see `share/takes.rs`
 //! 12, 13               -> presence: see `presence/records.rs`
-//! 14 node              -> from feature level 4: how far its quiet sessions have got ([`progress`])
+//! 14 node              -> how far its quiet sessions have got ([`progress`])
 //! 15 client            -> from feature level 8: the last report of a site's link ([`site`])
 //! 20                   -> links: see `links.rs`
 //! ```
@@ -134,7 +132,7 @@ pub(crate) struct SessionRecord {
     /// The partition to which the will may already have been published. Set only in the record of a
     /// due will at QoS 2.
     pub(crate) will_intent: Option<WillIntent>,
-    /// The node that had the will's connection. `None` below feature level 5.
+    /// The node that had the will's connection. `None` in a record from below feature level 5.
     pub(crate) will_origin: Option<WillOrigin>,
     /// The session's user, and the address of the last connection. `None` for an anonymous client.
     pub(crate) user: Option<(User, IpAddr)>,
@@ -429,7 +427,8 @@ pub(crate) struct Intent {
     /// acknowledged. Stored as a trailing byte, which readers may ignore.
     pub(crate) is_stored: bool,
     /// The partition that this QoS 2 publish is appended to, which is the only one that can
-    /// recognise a resend. Stored after the trailing byte, from feature level 3.
+    /// recognise a resend. Stored after the trailing byte. `None` in a record from below feature
+    /// level 3.
     pub(crate) partition: Option<PartitionId>,
     /// The time at which this QoS 2 publish first arrived, in milliseconds since the Unix epoch,
     /// from which the log is searched after a resend. Stored after the partition.

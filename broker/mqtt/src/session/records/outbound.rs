@@ -21,7 +21,7 @@ pub(crate) enum FlightOrigin {
     /// The message in flight was assigned by a shared subscription.
     Shared,
     /// The QoS 2 message in flight comes from a shared subscription that has not confirmed this
-    /// request for it, and may have given the message to another member. From feature level 3.
+    /// request for it, and may have given the message to another member.
     Taking(Take),
 }
 
@@ -69,7 +69,7 @@ pub(crate) struct OutboundRecord {
     /// that the cursors are written together with the messages in flight.
     pub(crate) walks: Vec<WalkRecord>,
     /// The reference to the node's shared progress record, which advances this session's positions
-    /// without a write of the session. From feature level 4.
+    /// without a write of the session.
     pub(crate) progress: Option<ProgressReference>,
 }
 

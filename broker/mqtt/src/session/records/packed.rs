@@ -9,8 +9,8 @@
 //! vector, unless the writer sees other records refer to it. The leader admits no other reference
 //! (`../store/admission.rs`).
 //!
-//! From feature level 6, an outbound record may also list a position that the vector has, and then
-//! the listed one holds. So a checkpoint can [`amend`] a few positions without encoding the others.
+//! An outbound record may also list a position that the vector has, and then the listed one holds.
+//! So a checkpoint can [`amend`] a few positions without encoding the others.
 
 use std::collections::VecDeque;
 

@@ -72,11 +72,11 @@ impl<'a> Subscribing<'a> {
     /// The follower reads nothing until the SUBSCRIBE ends. A read could match a subscription that
     /// the dispatchers do not know yet, so that no offset would separate the live messages from the
     /// retained ones. A read could also queue live messages ahead of the retained ones.
-    pub(crate) fn begin(entry: &'a Arc<SessionEntry>, may_store: bool) -> Self {
+    pub(crate) fn begin(entry: &'a Arc<SessionEntry>) -> Self {
         Self {
             entry,
             wanted: Vec::new(),
-            walk_room: entry.state.lock().begin_subscribe(may_store),
+            walk_room: entry.state.lock().begin_subscribe(),
         }
     }
 

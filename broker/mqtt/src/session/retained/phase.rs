@@ -109,8 +109,7 @@ pub(super) struct ResumePoint {
 /// session's next owner.
 #[derive(Debug, Clone)]
 pub(super) enum StoredPhase {
-    /// No progress through retained messages is stored, because the session is not persistent or
-    /// the feature level is below 3.
+    /// No progress through retained messages is stored, because the session is not persistent.
     Nothing,
     /// Only the filter is stored, so a subscription of QoS 0 or 1 starts again with the first
     /// retained message.

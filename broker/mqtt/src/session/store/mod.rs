@@ -29,7 +29,6 @@ use std::sync::{
 
 use dashmap::DashMap;
 use mainstem_broker_core::{BrokerError, Core, coordinator::InternalTopic};
-use mainstem_metadata::FeatureLevel;
 use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
@@ -41,7 +40,7 @@ use super::{
     inbox::{DeliveryBudget, QueueLimits, ReplayGate},
     state::SessionEntry,
 };
-use crate::{incidents::Incidents, limits::UNMARKED_QOS2_MAX, metrics::MqttMetrics, rules::Rules};
+use crate::{incidents::Incidents, metrics::MqttMetrics, rules::Rules};
 
 /// The name of the internal Kafka topic that stores the state of MQTT sessions.
 pub const SESSIONS_TOPIC: &str = mainstem_broker_core::internal_topics::SESSIONS;
@@ -223,20 +222,6 @@ impl Sessions {
             messages: config.queue_messages_max,
             bytes: config.queue_bytes_max,
             lag: config.subscriber_lag_max,
-        }
-    }
-
-    pub(crate) fn has_intent_marks(&self) -> bool {
-        self.core.image().feature_level >= FeatureLevel::V2
-    }
-
-    /// Returns the maximum number of unreleased QoS 2 publishes of a session that can be stored
-    /// exactly once.
-    pub(crate) fn unreleased_max(&self) -> u16 {
-        if self.has_intent_marks() {
-            u16::MAX
-        } else {
-            UNMARKED_QOS2_MAX
         }
     }
 }

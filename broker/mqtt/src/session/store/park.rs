@@ -104,9 +104,7 @@ impl SessionWriter {
                 OfflineWrite::Whole => state.retire_starts(client),
                 OfflineWrite::WithoutPositions => Vec::new(),
             };
-            if self.sessions.has_intent_marks() {
-                records.extend(entry.due_marks(state));
-            }
+            records.extend(entry.due_marks(state));
             records.extend(entry.intent_tombstones(&state.unfinished_pubrels()));
             records.extend(state.take_site_report(client));
             records.push(encode::session(client, state));

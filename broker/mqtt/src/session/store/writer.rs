@@ -12,7 +12,6 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_mqtt_base::{PublishError, append_error};
 use mainstem_log::{Ack, AppendError};
-use mainstem_metadata::FeatureLevel;
 
 use super::Sessions;
 use crate::{
@@ -83,11 +82,9 @@ impl SessionWriter {
             return Ok(None);
         }
 
-        if self.core.image().feature_level >= FeatureLevel::V2 {
-            self.sessions
-                .owners
-                .pack(&entry.client_id, &mut records, is_online && !stay);
-        }
+        self.sessions
+            .owners
+            .pack(&entry.client_id, &mut records, is_online && !stay);
 
         let guard = Guard {
             client: entry.client_id.clone(),

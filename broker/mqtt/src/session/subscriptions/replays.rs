@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use mainstem_broker_mapping::replay::{ReplayStart, Since};
-use mainstem_metadata::FeatureLevel;
 
 use super::subscribe::QUOTA_EXCEEDED;
 use crate::session::{
@@ -12,9 +11,6 @@ use crate::session::{
     state::{SessionEntry, subscription::Subscription},
     store::Sessions,
 };
-
-/// The SUBACK reason code for a valid filter that the server does not accept.
-const IMPLEMENTATION_SPECIFIC_ERROR: u8 = 0x83;
 
 /// Checks a `$replay` subscription from the time `since` against the limits, and returns its start,
 /// with a slot in the node's limit if the replay is new. A subscription that replaces `former`
@@ -29,10 +25,7 @@ pub(crate) fn admit(
     let (Some(since), None) = (since, former) else {
         return Ok((former.and_then(|former| former.replay.clone()), None));
     };
-    // A node of the first release would take the filter for a plain one, and drop the positions.
-    if sessions.core.image().feature_level < FeatureLevel::V2 {
-        return Err(IMPLEMENTATION_SPECIFIC_ERROR);
-    }
+
     let replays = entry.state.lock().inbox().replay_filters().len();
     if replays >= sessions.core.config.mqtt.replays_per_client_max {
         return Err(QUOTA_EXCEEDED);

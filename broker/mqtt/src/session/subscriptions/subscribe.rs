@@ -15,7 +15,7 @@ use mainstem_broker_mapping::{
 };
 use mainstem_broker_mqtt_base::{PublishError, Rejection, SubscribeFilter};
 use mainstem_broker_security::MqttRights;
-use mainstem_metadata::{FeatureLevel, Image, Topic};
+use mainstem_metadata::{Image, Topic};
 
 use super::{Subscriptions, grants::PresentEnds, replays, starts::KnownStarts};
 use crate::{
@@ -93,7 +93,7 @@ impl Subscriptions {
         let mut starts = KnownStarts::new();
         let asked = filters.len();
         let granted_max = self.core.config.mqtt.subscriptions_per_packet_max;
-        let mut subscribing = Subscribing::begin(entry, image.feature_level >= FeatureLevel::V3);
+        let mut subscribing = Subscribing::begin(entry);
         for filter in filters.into_iter().take(granted_max) {
             pace(answers.len()).await;
             if filter.qos == QoS::ExactlyOnce

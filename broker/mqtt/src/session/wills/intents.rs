@@ -14,7 +14,6 @@ use mainstem_broker_core::coordinator::KeyValue;
 use mainstem_broker_mqtt_base::{Publish, PublishError};
 use mainstem_broker_security::PublishKind;
 use mainstem_log::{Doubt, Qos2Id};
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 
 use super::Wills;
@@ -70,16 +69,14 @@ impl Wills {
         enqueued.await?.stored().await
     }
 
-    /// Returns the range of `partition` in which an earlier attempt may have stored a will. Returns
-    /// `None` below feature level 3.
+    /// Returns the range of `partition` in which an earlier attempt may have stored a will.
     fn doubt_of_will(&self, due: &DueWill, partition: PartitionId) -> Option<Doubt> {
         let known = *due.attempts.lock();
         let attempts = known.filter(|attempts| attempts.intent.partition == partition)?;
-        let doubt = Doubt {
+        Some(Doubt {
             since: TimestampMs(attempts.intent.since_ms),
             searched_to: attempts.searched_to,
-        };
-        (self.core.image().feature_level >= FeatureLevel::V3).then_some(doubt)
+        })
     }
 
     /// Returns the destination of a QoS 2 will, or `None` if the log already has the will.
@@ -144,11 +141,10 @@ impl Wills {
     async fn offsets_of_will(&self, intent: WillIntent, is_moved: bool) -> Option<Range<Offset>> {
         let core = &self.core;
         let id = intent.partition;
-        let image = core.image();
-        if image.feature_level < FeatureLevel::V3 || image.partition(id).is_none() {
+        if core.image().partition(id).is_none() {
             return Some(Offset::ZERO..Offset::ZERO);
         }
-        drop(image);
+
         let since = TimestampMs(intent.since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
         // A partition keeps the producer state of a clean session only for a limited time.
         let age_ms = core.env.wall_ms().saturating_sub(since.0);
@@ -160,7 +156,7 @@ impl Wills {
     }
 
     /// Records that a QoS 2 will is about to be appended to `partition`, so that a retry goes to
-    /// the same partition. From feature level 3, the record is durable.
+    /// the same partition. The record is durable on return.
     async fn intend_will(
         &self,
         entry: &SessionEntry,
@@ -182,7 +178,7 @@ impl Wills {
             });
         *due.attempts.lock() = Some(attempts);
 
-        while !attempts.is_durable && self.core.image().feature_level >= FeatureLevel::V3 {
+        while !attempts.is_durable {
             let epoch = entry.state.lock().epoch();
             let build = |_: &mut SessionState| Vec::from_iter(due.record(&entry.client_id));
             let written = self.writer.write_durable(entry, epoch, build).await;
@@ -201,10 +197,6 @@ impl Wills {
     /// connection replaces the session's record. Each write is retried until the record or the will
     /// is stored. Returns `false` if this node stops first. The caller holds `control`.
     pub(crate) async fn record_due_wills(&self, entry: &SessionEntry) -> bool {
-        if self.core.image().feature_level < FeatureLevel::V3 {
-            return true;
-        }
-
         let (epoch, due_wills) = {
             let state = entry.state.lock();
             (state.epoch(), state.due_wills().to_vec())

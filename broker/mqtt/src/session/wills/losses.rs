@@ -18,7 +18,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use mainstem_broker_core::{Core, codec, routing::wire::Claim};
-use mainstem_metadata::FeatureLevel;
 use mainstem_peers::Service;
 use mainstem_record::{BrokerId, Member, TimestampMs};
 use parking_lot::Mutex;
@@ -80,10 +79,9 @@ impl Losses {
         }
     }
 
-    /// Returns the origin of a will that this node accepts, or `None` below feature level 5.
-    pub(crate) fn origin(&self) -> Option<WillOrigin> {
-        let is_known = self.core.image().feature_level >= FeatureLevel::V5;
-        is_known.then(|| WillOrigin::Node(self.core.me()))
+    /// Returns the origin of a will that this node accepts.
+    pub(crate) fn origin(&self) -> WillOrigin {
+        WillOrigin::Node(self.core.me())
     }
 
     /// Notes the signs of life of all nodes, until the future is dropped.
@@ -149,7 +147,7 @@ impl Losses {
     /// Returns the time from which this node has failed a connection that ends now, or `None` for an
     /// ordinary end. `is_sent_away` is true if this node has ended the connection for its own sake.
     pub(crate) fn own_loss(&self, connected_at_ms: i64, is_sent_away: bool) -> Option<TimestampMs> {
-        if self.origin().is_none() || !self.has_others() {
+        if !self.has_others() {
             return None;
         }
 
@@ -171,8 +169,8 @@ impl Losses {
     pub(crate) async fn resolve(&self, origin: &mut Option<WillOrigin>, former: Option<Claim>) {
         let member = match *origin {
             Some(WillOrigin::Node(member)) => Some(member),
-            None if self.origin().is_some() => former.map(|claim| claim.owner),
-            None | Some(WillOrigin::LostAt(_)) => return,
+            None => former.map(|claim| claim.owner),
+            Some(WillOrigin::LostAt(_)) => return,
         };
         let lost_at = match member {
             Some(member) if is_owner_live(&self.core.image(), member) => return,

@@ -467,15 +467,4 @@ impl SessionState {
             self.release_flights(&packet_ids);
         }
     }
-
-    /// Acknowledges shared QoS 2 messages to their groups, in place of a take below feature level 3.
-    pub(crate) fn acknowledge_to_groups(
-        &mut self,
-        epoch: u32,
-        packet_ids: impl Iterator<Item = u16>,
-    ) -> Result<(), PublishError> {
-        self.check_connected(epoch)?;
-        packet_ids.for_each(|packet_id| self.inbox.take_from_group(packet_id));
-        Ok(())
-    }
 }

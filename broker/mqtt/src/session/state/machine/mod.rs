@@ -94,7 +94,8 @@ pub(crate) struct SessionState {
     unwritten_site_report: Option<Box<bytes::Bytes>>,
     /// The will of the current or last connection, until the will is published or dropped.
     will: Option<Box<Will>>,
-    /// The node that has or had the will's connection. `None` below feature level 5.
+    /// The node that has or had the will's connection. `None` without a will, or for one that was
+    /// stored below feature level 5.
     will_origin: Option<WillOrigin>,
     /// The principal, address and client id of the session's current or last connection.
     caller: Caller,

@@ -14,8 +14,8 @@ use crate::session::{
 impl SessionState {
     /// Holds the follower back until [`Self::end_subscribe`]. Returns the bytes that are left for
     /// the cursors of QoS 2 subscriptions, or `None` if the phases are not stored.
-    pub(crate) fn begin_subscribe(&mut self, may_store: bool) -> Option<usize> {
-        let is_stored = may_store && self.is_persistent();
+    pub(crate) fn begin_subscribe(&mut self) -> Option<usize> {
+        let is_stored = self.is_persistent();
         self.inbox.settle_retained();
         self.inbox.begin_retained().begin_subscribe(is_stored)
     }

@@ -93,7 +93,6 @@ fn input() -> impl Strategy<Value = Input> {
         TakeOutcome::Granted,
         TakeOutcome::Rejected,
         TakeOutcome::Unanswered,
-        TakeOutcome::Unsupported,
     ]);
     let append = (0..TOPICS, prop::collection::vec(record(), 1..5));
     let send = (rarely(), take);

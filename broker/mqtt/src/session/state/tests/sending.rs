@@ -27,8 +27,6 @@ pub(super) enum TakeOutcome {
     Rejected,
     /// The next connection has to ask for the answer.
     Unanswered,
-    /// The cluster is below feature level 3.
-    Unsupported,
 }
 
 impl World<'_> {
@@ -142,9 +140,6 @@ impl World<'_> {
             return;
         }
         flight.is_returnable = false;
-        if outcome == TakeOutcome::Unsupported {
-            return self.state.acknowledge_to_groups(epoch, packet_ids).unwrap();
-        }
         let (_, take) = self.state.begin_takes(packet_ids, || token).remove(0);
         let records = self.state.commit_take(epoch, &take).unwrap();
         assert!(records.iter().map(|(_, at)| at.0).eq([flight.offset]));
@@ -199,7 +194,6 @@ impl World<'_> {
         };
         assert!(self.state.commit_take(epoch, &take).is_err());
         assert!(self.state.end_take(epoch, &take, false).is_err());
-        assert!(self.state.acknowledge_to_groups(epoch, 1..6).is_err());
         assert_eq!(self.charged(), charged);
     }
 }

@@ -77,7 +77,7 @@ impl World<'_> {
             assert!(self.state.subscribe(same, bytes, None).1.is_some());
             return;
         }
-        assert!(self.state.begin_subscribe(true).is_some());
+        assert!(self.state.begin_subscribe().is_some());
         let added = self.add_subscription(source);
         self.follow(source, StartAt::Left);
         if source == Source::Plain(0) && join != RetainedJoin::Unwanted {
