@@ -372,7 +372,7 @@ paths:
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/SchemaInfo'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: 'No such topic.'}
-        '409': {$ref: '#/components/responses/Rejected', description: 'The format differs, the name for dead letters is taken, or the feature level is too low.'}
+        '409': {$ref: '#/components/responses/Rejected', description: 'The format differs, or the name for dead letters is taken.'}
         default: *rejected
   /schemas/check:
     post:
@@ -431,7 +431,7 @@ paths:
     post:
       operationId: syncNodes
       summary: Wait until all changes of the metadata and of users hold on every live node
-      description: Only a super user may call this. Several nodes need feature level 6.
+      description: Only a super user may call this.
       x-needs: alter
       requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/Empty'}}}}
       responses:
@@ -771,7 +771,7 @@ paths:
       summary: One step of `mainstem mqtt rebalance`
       description: >-
         It disconnects the clients of `disconnect`, which publishes their wills and ends their clean sessions. It then
-        counts the clients of each node. An empty object only counts. It needs feature level 6.
+        counts the clients of each node. An empty object only counts.
       x-needs: alter
       requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/RebalanceStep'}}}}
       responses:
@@ -852,7 +852,7 @@ paths:
     get:
       operationId: listTroubledDevices
       summary: The devices in trouble, with or without a session, each with its verdict
-      description: A page examines up to 2,000 devices that have had an incident. Below feature level 5 the status is 503.
+      description: A page examines up to 2,000 devices that have had an incident.
       x-needs: describe
       parameters:
         - {name: prefix, in: query, schema: {type: string}, description: The start of the client id.}
@@ -1701,7 +1701,7 @@ components:
         degraded: {type: array, items: {type: string}}, metadata: {$ref: '#/components/schemas/MetadataHealth'},
         advisories: {type: array, items: {$ref: '#/components/schemas/Advisory'}}}
     Advisory:
-      description: A finding about this node that stalls no rolling change. Below feature level 6, the health shows it as a note.
+      description: A finding about this node that stalls no rolling change.
       type: object
       required: [severity, text]
       properties: {severity: {type: string, enum: [degraded, note]}, text: {type: string}}
@@ -1891,7 +1891,7 @@ components:
       required: [client_id, session, counters, last_disconnect, backlog, shared, rights, login_rights, by_service, has_presence, unreachable,
         window, last_published_ms, verdict, subscriptions, disconnects, last_rejection]
       properties:
-        verdict: {description: Null below feature level 5., oneOf: [{$ref: '#/components/schemas/DeviceVerdict'}, {type: 'null'}]}
+        verdict: {description: Null if no node knows the client id., oneOf: [{$ref: '#/components/schemas/DeviceVerdict'}, {type: 'null'}]}
         subscriptions: {type: array, maxItems: 1000, items: {$ref: '#/components/schemas/GrantedSubscription'}}
         disconnects: {description: Newest first., type: array, items: {$ref: '#/components/schemas/ConnectionEnd'}}
         last_rejection: {oneOf: [{$ref: '#/components/schemas/RejectedConnect'}, {type: 'null'}]}
@@ -2076,9 +2076,7 @@ components:
         time_ms: {type: integer}, count: {type: integer}, node: {type: integer}}
     DenialReports:
       type: object
-      description: >-
-        In `failed_logins`, `operation` is the login method and `resource` is the reason. That list and
-        `narrowed_subscriptions` are empty below feature level 5.
+      description: In `failed_logins`, `operation` is the login method and `resource` is the reason.
       required: [items, failed_logins, narrowed_subscriptions, rejected_certificates, unreachable]
       properties: {items: {type: array, items: {$ref: '#/components/schemas/Denial'}},
         failed_logins: {type: array, items: {$ref: '#/components/schemas/Denial'}},

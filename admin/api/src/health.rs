@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::http::header::USER_AGENT;
 use mainstem_env::Timeline;
-use mainstem_metadata::{Complete, FeatureLevel, Image};
+use mainstem_metadata::{Complete, Image};
 use mainstem_record::BrokerId;
 use mainstem_replication::Counts;
 use serde::{Deserialize, Serialize};
@@ -274,9 +274,6 @@ pub(super) async fn health(call: Call) -> Reply {
     let rights = call.rights()?;
     for finding in &mut found {
         rights.redact_text(&mut finding.text);
-        if finding.advisory && image.feature_level < FeatureLevel::V6 {
-            finding.severity = Severity::Note;
-        }
     }
 
     Ok(as_json(&Health::of(found, predates_advisories(&call))))

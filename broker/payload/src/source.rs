@@ -103,21 +103,6 @@ impl Source {
         }
     }
 
-    /// Returns an import that the files leave to a built-in file, which nodes below feature level 6
-    /// lack. Those nodes can compile every other valid schema.
-    pub fn import_of_level_6(&self) -> Option<String> {
-        if self.format != Format::Protobuf {
-            return None;
-        }
-
-        self.files
-            .iter()
-            .flat_map(|file| imports(file).unwrap_or_default())
-            .find(|path| {
-                protobuf::is_new_built_in(path) && self.files.iter().all(|file| file.name != *path)
-            })
-    }
-
     /// Returns the files with the names of their direct references. Each file comes after its
     /// references. An Avro or JSON root counts as referring to all other files.
     pub fn in_dependency_order(&self) -> Result<Vec<(&SourceFile, Vec<String>)>, SchemaError> {

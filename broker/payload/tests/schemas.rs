@@ -354,22 +354,6 @@ fn an_avro_file_comes_after_the_files_whose_types_it_uses() {
 }
 
 #[test]
-fn only_a_new_built_in_file_that_is_not_included_needs_level_6() {
-    let importing = |name| format!("import 'google/type/{name}.proto'; message M {{}}");
-    assert_eq!(
-        source(Format::Protobuf, &[&importing("date")]).import_of_level_6(),
-        None
-    );
-    let mut new = source(Format::Protobuf, &[READING, &importing("datetime")]);
-    assert_eq!(
-        new.import_of_level_6().unwrap(),
-        "google/type/datetime.proto"
-    );
-    new.files[0].name = "google/type/datetime.proto".to_owned();
-    assert_eq!(new.import_of_level_6(), None);
-}
-
-#[test]
 fn a_stricter_json_version_is_told_from_a_laxer_one() {
     let tree = |most| json!({"maximum": most, "items": {"$ref": "#"}});
     let choice = |most| json!({"oneOf": [{"type": "null"}, {"type": "number", "maximum": most}]});

@@ -10,7 +10,7 @@ use mainstem_record::{BrokerId, PartitionId, PartitionName};
 use mainstem_tier::{ObjectError, Overlap, StoreError};
 use uuid::Uuid;
 
-use super::{ArchiveError, MissingRange, take::TOPIC_PACKS_MAX};
+use super::{ArchiveError, take::TOPIC_PACKS_MAX};
 
 /// The reason why a backup or a restore has failed, or could not start.
 #[derive(Debug, thiserror::Error)]
@@ -74,8 +74,7 @@ pub(super) enum BackupError {
     UnknownPage,
     #[error(
         "found no point at which every transaction is whole; a commit is waiting for a partition, or \
-         commits never pause while they span over 256 partitions or the feature level is below 3 \
-         (upgrade all nodes, and remove mainstem.feature.level.max where it is set)"
+         commits never pause while they span over 256 partitions"
     )]
     NoCut,
     #[error(
@@ -88,8 +87,6 @@ pub(super) enum BackupError {
     Overtaken,
     #[error("topic {0} needs more than {TOPIC_PACKS_MAX} packs; leave it out with --topics")]
     TooManyPacks(String),
-    #[error("{0} are corrupt; leave that topic out with --topics")]
-    CorruptRecords(MissingRange),
     #[error("node {0} is writing a backup to this store; try again when it has ended")]
     Locked(BrokerId),
     #[error("failed to find this backup's lock: {0}")]

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use mainstem_broker_core::Caller;
-use mainstem_metadata::{Command, FeatureLevel, RestoredSegment, SegmentCopy, SegmentRecord};
+use mainstem_metadata::{Command, RestoredSegment, SegmentCopy, SegmentRecord};
 use mainstem_record::{BrokerId, LeaderEpoch, PartitionId, SegmentId};
 use mainstem_tier::{ObjectError, Store};
 use serde::{Deserialize, Serialize};
@@ -61,8 +61,7 @@ impl Stored {
     /// Describes a partition's backup objects as the sealed segments that a restore creates. Each
     /// segment begins at the end of the previous segment, unless the gap between the two is too
     /// large.
-    pub(super) fn segments(&self, by: BrokerId, level: FeatureLevel) -> Vec<RestoredSegment> {
-        let marks_gaps = self.is_partial && level >= FeatureLevel::V4;
+    pub(super) fn segments(&self, by: BrokerId) -> Vec<RestoredSegment> {
         let mut previous = self.log_start;
         let segments = self.entries.iter().map(|entry| {
             let before = std::mem::replace(&mut previous, entry.end);
@@ -76,7 +75,7 @@ impl Stored {
                 newest: entry.max_timestamp,
                 digest: entry.digest.to_be_bytes(),
                 by,
-                gap_end: (marks_gaps && is_near && before < entry.base).then_some(entry.base),
+                gap_end: (self.is_partial && is_near && before < entry.base).then_some(entry.base),
             }
         });
         segments.collect()

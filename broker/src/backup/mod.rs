@@ -108,12 +108,11 @@ pub struct Catalog {
     security: SecurityState,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     links: BTreeMap<String, Arc<mainstem_metadata::links::Link>>,
-    /// The cluster's feature level, whose formats the backup may hold. `None` below level 4.
-    /// Release 0.3.0 does not know the field, and so restores backups of a cluster held below level
-    /// 4 but rejects later backups.
+    /// The cluster's feature level, whose formats the backup may hold. `None` in a backup from below
+    /// level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     feature_level: Option<FeatureLevel>,
-    /// The time before and after each step of the cluster's clock, oldest first. Only level 4 records steps.
+    /// The time before and after each step of the cluster's clock, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     clock_steps: Vec<(i64, i64)>,
 }
@@ -317,7 +316,7 @@ impl Broker {
                 origin: topic.origin,
                 replication_factor: topic.replication_factor,
                 configs: topic.configs.clone().into_iter().collect(),
-                layers: layers_for_backup(&self.core, &image, topic),
+                layers: Some(layers_for_backup(&self.core, &image, topic)),
                 is_tiered: topic.is_tiered(),
                 ends: (0..)
                     .zip(&topic.partitions)
@@ -361,7 +360,7 @@ impl Broker {
             mqtt_routes: routes.map(|route| (**route).clone()).collect(),
             security: image.security.clone(),
             links: image.links.clone().into_iter().collect(),
-            feature_level: Some(image.feature_level).filter(|level| *level >= FeatureLevel::V4),
+            feature_level: Some(image.feature_level),
             clock_steps: image.clock.steps.iter().copied().collect(),
         })
     }

@@ -20,7 +20,6 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_broker_core::Core;
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::Member;
 use mainstem_tier::{Key, Store};
 
@@ -142,14 +141,12 @@ impl<'a> Lock<'a> {
         self.prune(None).await
     }
 
-    /// Returns the sequence number of the next backup. Below feature level 4, the result is 0
-    /// unless the store already has numbered backups.
+    /// Returns the sequence number of the next backup.
     pub(super) async fn next_sequence(&self) -> Result<u64, BackupError> {
         let image = self.core.image();
         let (backups, _) = self.archive.list(Some(&image.cluster_id), None).await?;
         let last = backups.last().map_or(0, |newest| newest.sequence);
-        let is_numbered = last > 0 || image.feature_level >= FeatureLevel::V4;
-        Ok(last + u64::from(is_numbered))
+        Ok(last + 1)
     }
 
     /// Deletes the leftovers of a failed backup attempt: the state files `states`, and all unneeded

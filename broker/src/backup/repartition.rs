@@ -243,7 +243,7 @@ impl Broker {
 
     /// Appends records in batches of about [`CHUNK_BYTES`], and waits until all are durable. The
     /// appends follow a leader that moves, because a new cluster may still be balancing.
-    /// From feature level 4, a leader rejects a forwarded append once another run has taken over.
+    /// A leader rejects a forwarded append once another run has taken over.
     async fn append_pending(&self, run: Uuid, pending: Pending) -> Result<(), BackupError> {
         let core = &self.core;
         let failed = |id: PartitionId, error: AppendError| match error {
@@ -261,7 +261,7 @@ impl Broker {
             for records in into_batches(records) {
                 let ack = Ack::Durable;
                 let append = Append::Records { records, ack };
-                let guard = || mqtt::restore_guard(&core.image(), run);
+                let guard = || Some(mqtt::restore_guard(run));
                 let ticket = writer.append_guarded(append, guard).await;
                 tickets.push((id, ticket.map_err(|error| failed(id, error))?));
             }

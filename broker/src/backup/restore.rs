@@ -14,8 +14,8 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_mqtt::backup as mqtt;
 use mainstem_metadata::{
-    ApplyError, Command, FeatureLevel, Image, PRESENCE_TOPIC, RestoreState, RestoredTopic,
-    RouteTarget, TopicOrigin, schemas::AlterSchema, security::QuotaChange,
+    ApplyError, Command, Image, PRESENCE_TOPIC, RestoreState, RestoredTopic, RouteTarget,
+    TopicOrigin, schemas::AlterSchema, security::QuotaChange,
 };
 use mainstem_record::{Offset, PartitionId, PartitionIndex};
 use serde::{Deserialize, Serialize};
@@ -111,7 +111,7 @@ impl Broker {
         }
 
         self.check_fits(&image, begin)?;
-        let gap = OffsetGap::checked(begin.offset_gap, &image)?;
+        let gap = OffsetGap::checked(begin.offset_gap)?;
         gap::check_raisable(&self.core, catalog).await?;
 
         let expected = image.restore;
@@ -249,7 +249,7 @@ impl Broker {
 
     fn check_fits(&self, image: &Image, begin: &Begin) -> Result<(), BackupError> {
         let catalog = &begin.catalog;
-        let required = FeatureLevel::V3.max(catalog.feature_level.unwrap_or_default());
+        let required = catalog.feature_level.unwrap_or_default();
         let current = image.feature_level;
         if current < required {
             let too_low = ApplyError::FeatureLevelTooLow { required, current };
@@ -400,10 +400,7 @@ impl Broker {
             topic: topic.id,
             index,
         });
-        let level = self.core.image().feature_level;
-        let sealed = stored.map_or_else(Vec::new, |records| {
-            records.segments(self.core.node_id(), level)
-        });
+        let sealed = stored.map_or_else(Vec::new, |records| records.segments(self.core.node_id()));
 
         // Without records, every old position continues at the first new offset, without a reset.
         let log_start = stored.map_or(Offset::ZERO, |records| records.log_start);

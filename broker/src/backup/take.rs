@@ -9,7 +9,6 @@ use std::{
 };
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{PartitionId, TopicId};
 use mainstem_replication::Throttle;
 use mainstem_tier::{Key, Store as ObjectStore, Upload, list_partitions};
@@ -89,9 +88,8 @@ fn check_size(catalog: &Catalog, copied: &[Copied]) -> Result<(), BackupError> {
     }
 }
 
-/// Lists the corrupt ranges that were left out. Below feature level 4 any such range is an error,
-/// because release 0.3.0 would restore the backup as if complete.
-fn missing_ranges(catalog: &Catalog, copied: &[Copied]) -> Result<Vec<MissingRange>, BackupError> {
+/// Lists the corrupt ranges that were left out.
+fn missing_ranges(catalog: &Catalog, copied: &[Copied]) -> Vec<MissingRange> {
     let mut missing = Vec::new();
     for partition in copied {
         let (first, rest) = partition
@@ -104,13 +102,7 @@ fn missing_ranges(catalog: &Catalog, copied: &[Copied]) -> Result<Vec<MissingRan
         let ranges = first.iter().cloned().chain(rest);
         missing.extend(ranges.map(|offsets| catalog.missing(partition.id, offsets)));
     }
-
-    match missing.first() {
-        Some(range) if catalog.feature_level < Some(FeatureLevel::V4) => {
-            Err(BackupError::CorruptRecords(range.clone()))
-        }
-        _ => Ok(missing),
-    }
+    missing
 }
 
 impl Broker {
@@ -230,7 +222,7 @@ impl Broker {
 
             check_size(&catalog, &copied)?;
             let mut missing = writer.missing;
-            missing.extend(missing_ranges(&catalog, &copied)?);
+            missing.extend(missing_ranges(&catalog, &copied));
             let manifests = copied.iter().filter_map(|partition| partition.manifest);
             return Ok(Descriptor {
                 info: BackupInfo {
@@ -282,8 +274,7 @@ impl Broker {
             // position has passed is already stored here.
             Store::SetAside,
         ] {
-            let may_lack =
-                store != Store::Users && self.core.image().feature_level >= FeatureLevel::V4;
+            let may_lack = store != Store::Users;
             for partition in 0..store.partition_count(&self.core) {
                 let chunks = match self.chunks(store, partition).await {
                     Err(error @ BackupError::Corrupt(_)) if may_lack => {

@@ -15,7 +15,7 @@
 use std::sync::Arc;
 
 use mainstem_broker_core::Core;
-use mainstem_metadata::{Command, FeatureLevel, Image};
+use mainstem_metadata::{Command, Image};
 use mainstem_tier::StoreError;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -105,10 +105,6 @@ impl<'a> Writer<'a> {
     /// The caller must hold the store's lock. Without `takes_over`, fails if another machine is the
     /// writer.
     pub(super) async fn claim(&self, takes_over: bool) -> Result<(), BackupError> {
-        if self.core.image().feature_level < FeatureLevel::V4 {
-            return Ok(());
-        }
-
         let (found, standing) = self.read().await?;
         let process = self.process(&self.core.image());
         let held = found.as_ref().map(|object| object.token);
@@ -148,10 +144,6 @@ impl<'a> Writer<'a> {
     }
 
     async fn read(&self) -> Result<(Option<WriterObject>, Standing), BackupError> {
-        if self.core.image().feature_level < FeatureLevel::V4 {
-            return Ok((None, Standing::Writer));
-        }
-
         let bytes = match self
             .archive
             .store

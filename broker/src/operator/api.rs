@@ -38,7 +38,7 @@ pub struct RatedTopic {
     #[serde(flatten)]
     pub topic: Topic,
     /// The topic's records and bytes per second, summed over all nodes. `None` if a node has not
-    /// answered, and below feature level 4.
+    /// answered.
     pub per_second: Option<TopicRates>,
 }
 

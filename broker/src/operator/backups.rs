@@ -2,7 +2,6 @@
 //! their status, so other nodes ask that broker.
 
 use mainstem_broker_core::query::{common::Error, fanout};
-use mainstem_metadata::FeatureLevel;
 
 use super::{
     Operator,
@@ -12,17 +11,12 @@ use crate::backup::{BackupState, Backups, JobStatus, scheduler};
 
 impl Operator {
     /// Returns the schedule, the backups in the schedule's store, and a verdict. The broker that
-    /// runs the schedule lists the store, because a directory may exist only at that broker. Below
-    /// feature level 4 this node lists the store.
+    /// runs the schedule lists the store, because a directory may exist only at that broker.
     ///
     /// # Errors
     /// The broker that schedules backups does not respond.
     pub async fn backups(&self) -> Result<Backups, Error> {
-        let image = self.core().image();
-        let node = match scheduler(&image) {
-            Some(node) if image.feature_level >= FeatureLevel::V4 => node,
-            _ => self.core().node_id(),
-        };
+        let node = scheduler(&self.core().image()).unwrap_or(self.core().node_id());
         let Answer::Backups(backups) = fanout::ask(&self.0, node, Request::Backups).await? else {
             return Err(unexpected());
         };
@@ -43,15 +37,14 @@ impl Operator {
 
     /// Returns the newest backup or restore job, scheduled or not.
     ///
-    /// A job that is running on this node always wins. Otherwise, from feature level 4, the result
-    /// is the more recently started of this node's job and the scheduling broker's job.
+    /// A job that is running on this node always wins. Otherwise the result is the more recently
+    /// started of this node's job and the scheduling broker's job.
     async fn newest_backup_job(&self) -> Result<Option<JobStatus>, Error> {
         let own = self.0.broker.newest_job();
         let image = self.core().image();
         let is_running = own.as_ref().is_some_and(|job| job.status.step.is_some());
-        let asks = !is_running && image.feature_level >= FeatureLevel::V4;
         let node = match scheduler(&image) {
-            Some(node) if asks => node,
+            Some(node) if !is_running => node,
             _ => return Ok(own.map(|job| job.status)),
         };
 

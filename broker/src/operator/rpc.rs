@@ -32,7 +32,7 @@ use crate::backup::{Backups, NewestJob};
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Request {
     Ends(Vec<PartitionId>),
-    /// Asks a leader for the lag time at each position. Requires feature level 5.
+    /// Asks a leader for the lag time at each position.
     LagTimes(Vec<ReadPosition>),
     Produce(PartitionId, Binary),
     /// Asks a coordinator for a page of the consumer and share groups whose id contains the text.
@@ -46,16 +46,15 @@ pub(crate) enum Request {
     Usage,
     History,
     Transactions,
-    /// Asks a node for its newest backup or restore job. Requires feature level 4.
+    /// Asks a node for its newest backup or restore job.
     BackupJob,
     /// Asks a node for the backup schedule and the list of backups in the schedule's store.
-    /// Requires feature level 4.
     Backups,
-    /// Asks a node for its traffic rates of these topics. Requires feature level 4.
+    /// Asks a node for its traffic rates of these topics.
     RatesOfTopics(Vec<TopicId>),
-    /// Asks a node to put all committed metadata and users into force. Requires feature level 6.
+    /// Asks a node to put all committed metadata and users into force.
     CatchUp,
-    /// Asks a node for the topic defaults of its own configuration. Requires feature level 6.
+    /// Asks a node for the topic defaults of its own configuration.
     TopicDefaults,
     /// Asks a node whether one of its connections has this user, client id or address.
     HasConnection(BanTarget),

@@ -149,14 +149,8 @@ impl Operator {
     /// Returns the distinct defaults of the nodes, and the brokers that have not answered. Those are
     /// listed with the configuration of this node.
     async fn node_defaults(&self, image: &Image) -> (Vec<NodeDefaults>, Vec<i32>) {
-        let mut answers = BTreeMap::new();
-        if image.feature_level >= FeatureLevel::V6 {
-            answers.extend(
-                fanout::ask_all(&self.0, Request::TopicDefaults)
-                    .await
-                    .answered,
-            );
-        }
+        let asked = fanout::ask_all(&self.0, Request::TopicDefaults).await;
+        let answers = BTreeMap::from_iter(asked.answered);
 
         let nodes = image
             .brokers
@@ -200,8 +194,7 @@ impl Operator {
         let usual = usize::try_from(kafka.default_replication_factor)
             .unwrap_or_else(|_| brokers.count().clamp(1, REPLICAS_USUAL));
         let factor = usize::try_from(topic.replication_factor).unwrap_or(0);
-        let configs = choices::layers_for_backup(self.core(), image, topic)
-            .unwrap_or_else(|| ConfigLayers::split(topic.configs.clone(), |_, _| false));
+        let configs = choices::layers_for_backup(self.core(), image, topic);
         let is_for_mqtt = configs.chosen.contains_key("retention.ms");
         let first_partitions = if is_for_mqtt { 1 } else { kafka.num_partitions };
         let is_of_broker = topic.origin != TopicOrigin::Admin;
@@ -254,7 +247,7 @@ impl Operator {
             return Box::pin(self.create_topic(caller, topic)).await.map(drop);
         }
 
-        let mut configs = choices::for_mqtt(&self.core().config.mqtt, &self.core().image());
+        let mut configs = choices::for_mqtt(&self.core().config.mqtt);
         // These configs decide whether MQTT reaches the topic, and must hold from the start.
         let mut first = topic.configs.clone();
         first.retain(|key, _| matches!(key.as_str(), "mqtt.access" | "cleanup.policy"));
@@ -291,8 +284,8 @@ impl Operator {
     /// Waits until all committed changes of the metadata and of users hold on every live node.
     ///
     /// # Errors
-    /// [`Error::Denied`] unless the caller is a super user, [`Error::Unavailable`] if a node does not
-    /// confirm, or [`Error::Conflict`] if other nodes may be too old to be asked.
+    /// [`Error::Denied`] unless the caller is a super user, or [`Error::Unavailable`] if a node does
+    /// not confirm.
     pub async fn sync_nodes(&self, caller: &Caller) -> Result<(), Error> {
         self.check_super_user(caller)?;
         let image = self.core().cluster_admin.newest_image().await?;
@@ -301,12 +294,6 @@ impl Operator {
             .values()
             .filter(|node| node.roles.serves_clients() && !node.fenced && !node.lost);
         let requests = Vec::from_iter(live.map(|node| (node.id, Request::CatchUp)));
-        let has_others = requests.iter().any(|(id, _)| *id != self.core().node_id());
-        if has_others && image.feature_level < FeatureLevel::V6 {
-            let text = "a cluster of several nodes needs feature level 6 for this: upgrade every \
-                        node, and do not hold the level";
-            return Err(Error::Conflict(text.to_owned()));
-        }
         let answers = fanout::ask_each(&self.0, requests).await;
         answers.unreachable.first().map_or(Ok(()), |missing| {
             Err(Error::Unavailable(format!(

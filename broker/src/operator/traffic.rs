@@ -10,7 +10,6 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_broker_security::{BanTarget, Denial, Operation};
-use mainstem_metadata::FeatureLevel;
 use prometheus::proto::MetricFamily;
 
 use super::{
@@ -103,18 +102,17 @@ impl Operator {
     pub async fn with_rates(&self, page: Page<Topic>) -> Page<RatedTopic> {
         let image = self.core().image();
         let id_of = |topic: &Topic| image.topics.get(&topic.name).copied();
+        let ids: Vec<_> = page.items.iter().filter_map(id_of).collect();
+        let answers = fanout::ask_all(&self.0, Request::RatesOfTopics(ids.clone())).await;
+
         let mut sums = BTreeMap::new();
-        if image.feature_level >= FeatureLevel::V4 {
-            let ids: Vec<_> = page.items.iter().filter_map(id_of).collect();
-            let answers = fanout::ask_all(&self.0, Request::RatesOfTopics(ids.clone())).await;
-            if answers.unreachable.is_empty() {
-                for (_, answer) in answers.answered {
-                    let Answer::RatesOfTopics(all) = answer else {
-                        continue;
-                    };
-                    for (id, rates) in ids.iter().zip(all) {
-                        add(sums.entry(*id).or_default(), rates);
-                    }
+        if answers.unreachable.is_empty() {
+            for (_, answer) in answers.answered {
+                let Answer::RatesOfTopics(all) = answer else {
+                    continue;
+                };
+                for (id, rates) in ids.iter().zip(all) {
+                    add(sums.entry(*id).or_default(), rates);
                 }
             }
         }

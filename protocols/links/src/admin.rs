@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use mainstem_broker::{Broker, Caller, FeatureLevel, Image, LinkResponder, leader_of, op};
+use mainstem_broker::{Broker, Caller, Image, LinkResponder, leader_of, op};
 use mainstem_broker_core::query::common::Error;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
@@ -58,7 +58,7 @@ pub(crate) enum Request {
     Probe(String, Box<LinkSpec>, Vec<String>),
     /// Asks for the end offsets of the remote topics of `--in`.
     Ends(String, Box<LinkSpec>),
-    /// Retries or skips set-aside messages. Needs feature level 4.
+    /// Retries or skips set-aside messages.
     SetAside(set_aside::Order),
     /// Needs feature level 8.
     Rewind(rewind::RewindOrder),
@@ -404,12 +404,7 @@ impl Links {
                 "only a super user may change links".to_owned(),
             ));
         }
-        let image = broker.newest_image().await?;
-        if image.feature_level < FeatureLevel::V3 {
-            let early = "links need feature level 3: upgrade every node first";
-            return Err(Error::Conflict(early.to_owned()));
-        }
-        Ok(image)
+        Ok(broker.newest_image().await?)
     }
 
     /// Validates the options. If `tries` is true, also checks the local rights and tests the
@@ -427,13 +422,6 @@ impl Links {
         }
 
         let image = self.0.broker.image();
-        if image.feature_level < spec.feature_level() {
-            let level = spec.feature_level().0;
-            return Err(Error::Conflict(format!(
-                "an option of this link needs feature level {level}: upgrade every node first"
-            )));
-        }
-
         let others = image.links.iter().map(|(name, link)| (&**name, &link.spec));
         loops::check_loops(name, spec, others).map_err(Error::Invalid)?;
 

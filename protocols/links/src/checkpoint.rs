@@ -132,7 +132,7 @@ pub(crate) struct Checkpoint {
     pub(crate) sent: Sent,
     pub(crate) received: Received,
     pub(crate) backlogs: BTreeMap<TopicId, Backlog>,
-    /// `None` below feature level 4.
+    /// `None` before the first checkpoint, and in one from below feature level 4.
     pub(crate) copies: Option<RemoteCopies>,
     /// Stored only together with `copies`.
     pub(crate) producer: Option<SharedProducer>,

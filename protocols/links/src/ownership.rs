@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use mainstem_broker::{Broker, FeatureLevel, LINK_CLIENT_PREFIX, LinkNode, LinkStore};
+use mainstem_broker::{Broker, LINK_CLIENT_PREFIX, LinkNode, LinkStore};
 use mainstem_broker_core::routing::wire::{Claim, Guard, GuardKind};
 use mainstem_record::LeaderEpoch;
 use parking_lot::Mutex;
@@ -76,17 +76,16 @@ impl Ownership {
         self.node.image().brokers.len() > 1
     }
 
-    /// The condition of the link's next local appends; `None` below feature level 4.
-    pub(crate) fn guard(&self) -> Result<Option<Guard>, Failure> {
+    /// The condition of the link's next local appends.
+    pub(crate) fn guard(&self) -> Result<Guard, Failure> {
         let claim = Claim {
             term: self.epoch()?.0.cast_unsigned(),
             owner: self.node.me(),
         };
-        let is_understood = self.node.image().feature_level >= FeatureLevel::V4;
-        Ok(is_understood.then(|| Guard {
+        Ok(Guard {
             client: format!("{LINK_CLIENT_PREFIX}{}", self.name).into(),
             claim: Some(claim),
             kind: GuardKind::Present,
-        }))
+        })
     }
 }

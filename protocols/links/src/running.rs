@@ -276,12 +276,7 @@ impl Running {
         }
         let condition = self.condition.lock();
         let (state, failure) = condition.state(self.moment());
-        // A node of an earlier release cannot read the state `stalled`.
-        let is_known = self.broker.image().feature_level >= FeatureLevel::V4;
-        match state {
-            State::Stalled if !is_known => (State::Blocked, failure.cloned()),
-            state => (state, failure.cloned()),
-        }
+        (state, failure.cloned())
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -461,7 +456,6 @@ impl Running {
         let mut backlogs = self.feeds.backlogs();
         self.outbox.add_unsent(&mut backlogs);
 
-        let is_level_4 = image.feature_level >= FeatureLevel::V4;
         // The positions are read first, so that no position passes a deletion that the copies do
         // not list.
         let copies = self.feeds.refill.copies(&self.outbox);
@@ -470,7 +464,7 @@ impl Running {
         resent_ends.retain(|id, end| sent.offsets.get(id).is_some_and(|next| *next < *end));
 
         let mut checkpoint = Checkpoint {
-            copies: is_level_4.then_some(copies),
+            copies: Some(copies),
             producer: self.producer.lock().clone(),
             backlogs,
             link_id: self.link.id,
@@ -560,7 +554,7 @@ impl Running {
     }
 
     /// Checks that the link may store inbound records now. Returns the guard for the appends.
-    pub(crate) async fn admit_appends(&self) -> Result<Option<Guard>, Failure> {
+    pub(crate) async fn admit_appends(&self) -> Result<Guard, Failure> {
         self.ownership.check().await?;
         self.selection.check_user()?;
         self.ownership.guard()

@@ -218,7 +218,7 @@ impl Supervisor {
 
             let deleted = async {
                 let guard = Ownership::new(&self.broker, &name, since).guard().ok()?;
-                set_aside::clear(node, &name, guard.as_ref()).await.ok()?;
+                set_aside::clear(node, &name, &guard).await.ok()?;
                 self.store.save(&name, None).await.ok()
             };
             // The deletion is retried for as long as the checkpoint exists.

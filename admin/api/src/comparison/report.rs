@@ -31,7 +31,7 @@ pub(super) struct Report {
     /// Whether an MQTT listener expects a proxy that has ended the client's TLS.
     #[serde(default)]
     pub(super) is_behind_balancer: bool,
-    /// The mount points that the node knows of. `None` unless they were asked for, and from 0.6.0.
+    /// The mount points that the node knows of. `None` unless they were asked for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) mount_points: Option<MountPointsByNode>,
     /// The tag of [`SECRET_MARK`] under the node's `cluster.second.secret`, if it has one.
@@ -195,33 +195,6 @@ impl Report {
             }
         }
         self
-    }
-
-    /// Finds the reporting node's mount points among `candidates`, by their tags. Returns `None` if
-    /// a listener has another mount point, or hides it as an intended difference.
-    pub(super) fn tagged_mount_points(
-        &self,
-        here: &Started,
-        candidates: &BTreeSet<String>,
-    ) -> Option<BTreeSet<String>> {
-        // Every MQTT listener reports these settings, after `mqtt.` or `mqtt.listeners.NAME.`.
-        let listeners = self.settings.keys().filter_map(|name| {
-            name.strip_suffix("mount.point")
-                .or_else(|| name.strip_suffix("proxy.protocol"))
-                .filter(|listener| listener.starts_with("mqtt."))
-        });
-
-        let mut found = BTreeSet::new();
-        for listener in listeners {
-            let name = format!("{listener}mount.point");
-            let tag = &self.settings.get(&name)?.tag;
-            let is_tagged = |template: &str| tag_of(here, &name, template.as_bytes()) == *tag;
-            if !is_tagged("") {
-                let template = candidates.iter().find(|template| is_tagged(template))?;
-                found.insert(template.clone());
-            }
-        }
-        Some(found)
     }
 }
 

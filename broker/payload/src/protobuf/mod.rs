@@ -21,7 +21,6 @@ pub(crate) use self::{
     comments::without_comments,
     qualified::{qualified_texts, with_maps},
     stricter::may_be_stricter,
-    well_known::is_new_built_in,
 };
 pub use self::{link::imports, numbers::decode_by_numbers, well_known::is_built_in};
 use crate::{

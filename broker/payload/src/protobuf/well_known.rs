@@ -60,7 +60,7 @@ pub(super) fn unreferenced(path: &str) -> Option<String> {
             "message TimeOfDay { int32 hours = 1; int32 minutes = 2; int32 seconds = 3;
                int32 nanos = 4; }"
         }
-        _ => declarations_of_level_6(path)?,
+        _ => rarer_declarations(path)?,
     };
     let package = path.rsplit_once('/')?.0.replace('/', ".");
     Some(format!(
@@ -73,12 +73,7 @@ pub fn is_built_in(name: &str) -> bool {
     declarations(name).is_some() || unreferenced(name).is_some()
 }
 
-/// Whether the file is built in only from feature level 6.
-pub(crate) fn is_new_built_in(name: &str) -> bool {
-    declarations_of_level_6(name).is_some()
-}
-
-fn declarations_of_level_6(path: &str) -> Option<&'static str> {
+fn rarer_declarations(path: &str) -> Option<&'static str> {
     Some(match path {
         "confluent/type/variant.proto" => "message Variant { bytes metadata = 1; bytes value = 2; }",
         "google/protobuf/api.proto" => {

@@ -14,7 +14,6 @@ use mainstem_broker_core::{
     Caller,
     query::{common::Error, fanout},
 };
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{BrokerId, Offset, PartitionId};
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +25,6 @@ use super::{
 };
 
 /// The part of an operator's change of configs, records or groups that one specific node executes.
-/// Sending a task to another node requires feature level 3.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Task {
     DescribeOwnConfigs,
@@ -39,19 +37,7 @@ pub(crate) enum Task {
 }
 
 impl Operator {
-    /// Fails unless `node` is known to understand the request that delegates an operator's change,
-    /// a [`Task`]. An older node would reject the request as malformed.
-    fn check_understands(&self, node: BrokerId) -> Result<(), Error> {
-        if node == self.core().node_id() || self.core().image().feature_level >= FeatureLevel::V3 {
-            return Ok(());
-        }
-        Err(Error::Conflict(format!(
-            "node {node} must carry this out, and is not asked until the whole cluster is upgraded"
-        )))
-    }
-
     async fn delegate(&self, node: BrokerId, task: Task) -> Result<Answer, Error> {
-        self.check_understands(node)?;
         Ok(fanout::ask(&self.0, node, Request::Change(task)).await?)
     }
 

@@ -118,7 +118,6 @@ impl Operator {
                 .partition(id)
                 .and_then(|record| leader_of(&image, record))
                 .ok_or_else(unavailable)?;
-            self.check_understands(leader)?;
 
             // A read clamps an offset to the nearest valid one, but here a mistyped offset would
             // delete everything.

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use mainstem_broker_core::{leader_of, query::fanout};
 use mainstem_broker_groups::ShareOffset;
 use mainstem_broker_mqtt::lag_time::LagTime;
-use mainstem_metadata::{FeatureLevel, Image};
+use mainstem_metadata::Image;
 use mainstem_record::{BrokerId, Offset};
 
 use super::{Commit, ReadPosition, Unread, id_of};
@@ -101,7 +101,7 @@ impl LagTimes<'_> {
 // === impl Operator ===
 
 impl Operator {
-    /// Asks for the lag times of `commits`. Below feature level 5, only this node is asked.
+    /// Asks the leaders for the lag times of `commits`.
     pub(super) async fn lag_times<'a>(&self, commits: &[&Commit], ends: &'a Ends) -> LagTimes<'a> {
         let image = self.core().image();
         let mut times = LagTimes {
@@ -116,7 +116,6 @@ impl Operator {
                 && let Some(position) = times.position(commit)
                 && let Some(record) = image.partition(position.0)
                 && let Some(leader) = leader_of(&image, record)
-                && (image.feature_level >= FeatureLevel::V5 || leader == self.core().node_id())
             {
                 by_leader.entry(leader).or_default().insert(position);
             }

@@ -35,7 +35,6 @@ use std::{
 use futures_util::{StreamExt as _, stream};
 use mainstem_broker_core::{Caller, query::common::Error};
 use mainstem_broker_security::{Operation, Resource};
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
 
 pub use self::condition::Condition;
@@ -325,11 +324,7 @@ impl Operator {
         }
 
         let leaderless = ids.iter().filter(|id| !ends.contains_key(id));
-        let reason = if self.core().image().feature_level < FeatureLevel::V2 {
-            "until the whole cluster is upgraded, only its leader reads it"
-        } else {
-            "it has no leader that answers"
-        };
+        let reason = "it has no leader that answers";
         let mut failures: Failures = leaderless.map(|id| (*id, reason.to_owned())).collect();
 
         let scanned = self.scan(&viewers, &mut cursor, &ends, read.limit, &mut failures);

@@ -4,11 +4,7 @@
 use std::sync::Arc;
 
 use mainstem_broker_core::{Caller, query::common::Error};
-use mainstem_broker_mqtt::schemas::source_of;
-use mainstem_metadata::{
-    FeatureLevel, Image,
-    schemas::{OnInvalid, SchemaVersion, TopicSchema, VERSIONS_MAX},
-};
+use mainstem_metadata::schemas::{OnInvalid, SchemaVersion, TopicSchema, VERSIONS_MAX};
 use mainstem_payload::Format;
 
 use super::{
@@ -71,10 +67,10 @@ impl Operator {
         self.check_super_user(caller)?;
         let image = self.core().cluster_admin.newest_image().await?;
         let topic = image.topic(&asked.topic);
-        topic.map_or(Ok(()), |topic| check_may_have_schema(&image, topic))?;
+        topic.map_or(Ok(()), |topic| check_may_have_schema(topic))?;
 
         let present = topic.and_then(|topic| image.schemas.get(&topic.id).map(Arc::as_ref));
-        let plan = Box::pin(self.plan_declared(&image, present, &asked)).await?;
+        let plan = Box::pin(self.plan_declared(present, &asked)).await?;
         let versions = &plan.schema.versions;
         let mut applying = versions.iter().take(plan.schema.applying());
         let registers = (asked.register || asked.frame) && applying.any(|one| one.id.is_none());
@@ -106,7 +102,6 @@ impl Operator {
 
     async fn plan_declared(
         &self,
-        image: &Image,
         present: Option<&TopicSchema>,
         asked: &DeclareSchema,
     ) -> Result<Plan, Error> {
@@ -126,9 +121,6 @@ impl Operator {
         for source in &asked.versions {
             let new = self.new_version(source.clone(), None, format).await?;
             let (format, mut version) = new.ok_or_else(miscounted)?;
-            if image.feature_level < FeatureLevel::V6 {
-                self.check_for_level_5(source_of(format, &version)).await?;
-            }
             let so_far = plan.as_ref().map(|plan| &plan.schema).or(present);
             let mut known = so_far.into_iter().flat_map(|schema| &schema.versions).rev();
             if let Some(known) = known.find(|known| reads_alike(known, &version)) {

@@ -20,11 +20,11 @@ use mainstem_broker_core::{
     query::common::Error,
     topics::{NewTopic, Replicas, configs::choices},
 };
-use mainstem_broker_mqtt::schemas::{CompiledSchema, source_of};
+use mainstem_broker_mqtt::schemas::CompiledSchema;
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{
-    ApplyError, Command, FeatureLevel, Image, ProposeError, Topic, TopicOrigin,
+    ApplyError, Command, Image, ProposeError, Topic, TopicOrigin,
     schemas::{AlterSchema, DEAD_LETTER_SUFFIX, OnInvalid, TopicSchema},
 };
 
@@ -38,11 +38,7 @@ fn no_schema(topic: &str) -> Error {
     Error::NotFound(format!("topic '{topic}' has no schema"))
 }
 
-fn check_may_have_schema(image: &Image, topic: &Topic) -> Result<(), Error> {
-    if image.feature_level < FeatureLevel::V5 {
-        let text = "schemas need feature level 5: upgrade every node, and do not hold the level";
-        return Err(Error::Conflict(text.to_owned()));
-    }
+fn check_may_have_schema(topic: &Topic) -> Result<(), Error> {
     let name = &topic.name;
     if topic.is_brokers_own() || topic.origin == TopicOrigin::DeadLetters || name == OVERFLOW_TOPIC
     {
@@ -156,18 +152,13 @@ impl Operator {
             .find_topic(caller, Operation::AlterConfigs, name)
             .await?;
         let image = self.core().cluster_admin.newest_image().await?;
-        check_may_have_schema(&image, &topic)?;
+        check_may_have_schema(&topic)?;
         if set.register && set.source.files.is_empty() {
             return Err(Error::Invalid("only a file can be registered".to_owned()));
         }
 
         let present = image.schemas.get(&topic.id).map(Arc::as_ref);
         let new = Box::pin(self.new_version(set.source, present, None)).await?;
-        if let Some((format, version)) = &new
-            && image.feature_level < FeatureLevel::V6
-        {
-            self.check_for_level_5(source_of(*format, version)).await?;
-        }
 
         let changes_versions = new.is_some() || set.drop_older;
         let mut plan = Plan::new(present, new)?;
@@ -206,9 +197,6 @@ impl Operator {
         if register {
             Box::pin(self.register(name, &mut plan)).await?;
         }
-        if image.feature_level < FeatureLevel::V6 {
-            plan.drop_former_ids();
-        }
 
         let Plan {
             mut schema,
@@ -243,7 +231,7 @@ impl Operator {
         }
 
         if let Some(name) = dead_letters {
-            self.ensure_dead_letter_topic(image, name).await?;
+            self.ensure_dead_letter_topic(name).await?;
         }
         self.alter_schema(topic, present, Some(schema.clone()))
             .await?;
@@ -276,13 +264,13 @@ impl Operator {
         Ok(self.schema_summary(caller, &topic, present))
     }
 
-    async fn ensure_dead_letter_topic(&self, image: &Image, name: String) -> Result<(), Error> {
+    async fn ensure_dead_letter_topic(&self, name: String) -> Result<(), Error> {
         let new = NewTopic {
             name,
             partitions: 1,
             replicas: Replicas::Default,
             origin: TopicOrigin::DeadLetters,
-            configs: choices::for_mqtt(&self.core().config.mqtt, image),
+            configs: choices::for_mqtt(&self.core().config.mqtt),
         };
         self.core().topic_admin.ensure_topic(new).await?;
         Ok(())

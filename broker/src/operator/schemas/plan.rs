@@ -136,17 +136,6 @@ impl Plan {
         }
     }
 
-    /// Drops the former ids, which nodes below feature level 6 cannot read.
-    pub(super) fn drop_former_ids(&mut self) {
-        for version in &mut self.schema.versions {
-            let ids = std::mem::take(&mut version.former_ids);
-            if !ids.is_empty() {
-                let reason = "a second id needs feature level 6";
-                self.warnings.push(dropped_ids(&ids, reason));
-            }
-        }
-    }
-
     /// Changes the given effects, and keeps the others.
     pub(super) fn set_effects(
         &mut self,
@@ -210,18 +199,15 @@ mod tests {
     }
 
     #[test]
-    fn a_version_keeps_every_id_except_below_level_6() {
+    fn a_version_keeps_every_id() {
         let ids = [Some(1), Some(2), None, Some(3), Some(1)].into_iter();
-        let mut plan = ids.fold(None, |plan, id| Some(add(plan, "a", id))).unwrap();
+        let plan = ids.fold(None, |plan, id| Some(add(plan, "a", id))).unwrap();
         let version = &plan.schema.versions[0];
         assert_eq!(
             (version.id, &version.former_ids[..]),
             (Some(1), &[3, 2][..])
         );
         assert!(plan.warnings.is_empty());
-        plan.drop_former_ids();
-        assert!(plan.schema.versions[0].former_ids.is_empty());
-        assert!(plan.warnings[0].contains("[3, 2], because a second id needs feature level 6"));
     }
 
     #[test]

@@ -95,18 +95,6 @@ impl Operator {
         Ok(Some((format, version)))
     }
 
-    /// Rejects a version that nodes below feature level 6 cannot compile. Such a node would find
-    /// every payload invalid.
-    pub(super) async fn check_for_level_5(&self, source: Source) -> Result<(), Error> {
-        let import = self.off_workers(move || source.import_of_level_6()).await?;
-        import.map_or(Ok(()), |import| {
-            Err(Error::Conflict(format!(
-                "{import} is built in only from feature level 6: include that file, or upgrade \
-                 every node and do not hold the level"
-            )))
-        })
-    }
-
     /// Runs work that grows with a schema or with payloads off the threads that serve clients.
     pub(super) async fn off_workers<T: Send + 'static>(
         &self,

@@ -146,9 +146,9 @@ impl Edit {
     /// Returns a topic's values before the apply, and after each request that can change them.
     fn states(&self, layers: &ConfigLayers, defaults: &Defaults) -> [TopicConfig; 4] {
         let mut edited = layers.clone();
-        edited.alter(&self.set, &self.unset, FeatureLevel::V6);
+        edited.alter(&self.set, &self.unset, FeatureLevel::FLOOR);
         let mut last = edited.clone();
-        last.alter(&Configs::new(), &self.unset_later, FeatureLevel::V6);
+        last.alter(&Configs::new(), &self.unset_later, FeatureLevel::FLOOR);
         [
             in_force(layers, &defaults.old),
             in_force(&edited, &defaults.old),
@@ -387,7 +387,7 @@ impl Planner<'_> {
         after.alter(
             &edit.set,
             &[&edit.unset[..], &edit.unset_later[..]].concat(),
-            FeatureLevel::V6,
+            FeatureLevel::FLOOR,
         );
         let show = |key: &str, value: &String| Scope::Topic.show(key, value);
         let mut details = differences(&stored.configs.own, &after.own, show);

@@ -1,6 +1,6 @@
 //! The operator's commands that retry or skip the messages that a link has set aside.
 
-use mainstem_broker::{Caller, FeatureLevel};
+use mainstem_broker::Caller;
 use mainstem_broker_core::query::common::Error;
 use mainstem_env::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -94,13 +94,9 @@ impl Links {
             action,
         };
 
-        let mut count = 0;
-        if image.feature_level >= FeatureLevel::V4 {
-            let Answer::Count(answered) = self.ask(name, Request::SetAside(order)).await? else {
-                return Err(Error::Unavailable("unexpected response".to_owned()));
-            };
-            count = answered;
-        }
+        let Answer::Count(count) = self.ask(name, Request::SetAside(order)).await? else {
+            return Err(Error::Unavailable("unexpected response".to_owned()));
+        };
 
         let of_topic = topic.as_ref().map(|topic| format!(" of {topic}"));
         let messages = format!("set-aside messages{}", of_topic.unwrap_or_default());

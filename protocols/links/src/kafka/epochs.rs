@@ -5,7 +5,6 @@
 //! checkpoint, and so stays at lower epochs. Unlike a transactional id, this scheme needs no
 //! further right at the remote.
 
-use mainstem_broker::FeatureLevel;
 use mainstem_record::{Member, ProducerEpoch, ProducerId, murmur2};
 
 use crate::{
@@ -29,10 +28,6 @@ pub(super) async fn begin(
 ) -> Result<(ProducerId, ProducerEpoch), Failure> {
     let image = link.broker.image();
     let me = link.selection.node.me();
-    if image.feature_level < FeatureLevel::V4 {
-        link.ownership.confirm().await?;
-        return Ok(fresh);
-    }
 
     let both = format!("{} {}", image.cluster_id, remote.cluster());
     let clusters = murmur2(both.as_bytes()).cast_unsigned();

@@ -194,7 +194,7 @@ impl<'a> LocalTopic<'a> {
                 .queued_writer(id)
                 .map_err(|code| failed(index, code.to_string()))?;
             let ticket = writer
-                .append_guarded(Append::Records { records, ack }, || guard.clone())
+                .append_guarded(Append::Records { records, ack }, || Some(guard.clone()))
                 .await
                 .map_err(|error| failed(index, error.to_string()))?;
             tickets.push((index, count, ticket));

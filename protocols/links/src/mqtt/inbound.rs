@@ -370,7 +370,7 @@ async fn append_or_set_aside(
         }
     }
 
-    let (done, error) = append(link, guard.as_ref(), &batch[..end]).await;
+    let (done, error) = append(link, &guard, &batch[..end]).await;
     let diverted = batch[..done].iter().filter(|arrival| arrival.is_set_aside);
     set_aside.flush_first(diverted.count()).await?;
     Ok((done, error))
@@ -380,7 +380,7 @@ async fn append_or_set_aside(
 /// done, and the error of the next one.
 pub(super) async fn append(
     link: &Running,
-    guard: Option<&Guard>,
+    guard: &Guard,
     batch: &[Arrival],
 ) -> (usize, Option<PublishError>) {
     let mut sender = Sender {

@@ -225,7 +225,7 @@ async fn store_again(link: &Running, values: Vec<&Message>) -> Result<(), Failur
     let mut next = 0;
     while next < arrivals.len() {
         let guard = link.admit_appends().await?;
-        let (count, error) = inbound::append(link, guard.as_ref(), &arrivals[next..]).await;
+        let (count, error) = inbound::append(link, &guard, &arrivals[next..]).await;
         if count > 0 {
             tracing::info!(link = %link.name, count, "link stored values again that the remote's messages had replaced");
         }

@@ -182,7 +182,7 @@ pub(crate) async fn store_again(
     }
 
     let guard = link.admit_appends().await?;
-    let (count, error) = inbound::append(link, guard.as_ref(), &arrivals).await;
+    let (count, error) = inbound::append(link, &guard, &arrivals).await;
     for arrival in &arrivals[..count] {
         arrival.count(link);
     }

@@ -173,7 +173,7 @@ impl InboundSetAside {
 
         // The appends that are still in flight are stored before this tombstone, or never.
         let guard = self.ownership.guard()?;
-        self.store.delete(guard.as_ref(), &[self.key(0)]).await?;
+        self.store.delete(&guard, &[self.key(0)]).await?;
 
         let found = self.store.read_all(|key, offset, value| {
             let (message, reason) = inbound_records::decode(value)?;
@@ -198,7 +198,7 @@ impl InboundSetAside {
                 }
             }
         }
-        self.store.delete(guard.as_ref(), &corrupt).await?;
+        self.store.delete(&guard, &corrupt).await?;
 
         let mut current = self.index.lock();
         index.retried.append(&mut current.retried);
@@ -392,10 +392,7 @@ impl InboundWriter<'_> {
 
         let guard = set_aside.ownership.guard()?;
         *self.is_index_current = false;
-        let first_offset = set_aside
-            .store
-            .append(guard.as_ref(), values.into_iter())
-            .await?;
+        let first_offset = set_aside.store.append(&guard, values.into_iter()).await?;
         *self.is_index_current = true;
 
         let mut index = set_aside.index.lock();
@@ -429,7 +426,7 @@ impl InboundWriter<'_> {
 
         let guard = set_aside.ownership.guard()?;
         *self.is_index_current = false;
-        set_aside.store.delete(guard.as_ref(), &keys).await?;
+        set_aside.store.delete(&guard, &keys).await?;
         *self.is_index_current = true;
 
         let mut index = set_aside.index.lock();

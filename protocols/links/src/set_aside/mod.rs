@@ -87,11 +87,7 @@ struct Retries {
 }
 
 /// Deletes the messages of a removed link.
-pub(crate) async fn clear(
-    node: &LinkNode,
-    link: &str,
-    guard: Option<&Guard>,
-) -> Result<(), Failure> {
+pub(crate) async fn clear(node: &LinkNode, link: &str, guard: &Guard) -> Result<(), Failure> {
     let store = Store::new(node, link);
     if !store.exists() {
         return Ok(());
@@ -205,7 +201,7 @@ impl SetAside {
         // An earlier run's appends that are still in flight are stored before this tombstone, or
         // never.
         let guard = self.ownership.guard()?;
-        self.store.delete(guard.as_ref(), &[self.key(0)]).await?;
+        self.store.delete(&guard, &[self.key(0)]).await?;
 
         let found = self.store.read_all(|key, offset, value| {
             let (record, reason) = records::decode(key.number, value)?;
@@ -230,7 +226,7 @@ impl SetAside {
             }
         }
 
-        self.store.delete(guard.as_ref(), &obsolete).await?;
+        self.store.delete(&guard, &obsolete).await?;
         self.outbox.hold(index.keys());
         *self.index.lock() = index;
         self.outbox.set_aside_work.notify_one();
@@ -276,7 +272,7 @@ impl SetAside {
             .map(|ended| self.key(ended.1))
             .collect();
         let guard = self.ownership.guard()?;
-        self.store.delete(guard.as_ref(), &keys).await?;
+        self.store.delete(&guard, &keys).await?;
 
         let mut index = self.index.lock();
         for (key, number) in retries.ended.drain(..) {
@@ -315,10 +311,7 @@ impl SetAside {
             .map(|(number, value, ..)| (self.key(*number), Some(value.clone())))
             .collect();
         let guard = self.ownership.guard()?;
-        let first = self
-            .store
-            .append(guard.as_ref(), values.into_iter())
-            .await?;
+        let first = self.store.append(&guard, values.into_iter()).await?;
 
         let mut index = self.index.lock();
         for (place, (number, value, record, reason)) in (0..).zip(&batch) {

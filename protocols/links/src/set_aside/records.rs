@@ -1,4 +1,4 @@
-//! The record formats of `__link_set_aside`, from feature level 4.
+//! The record formats of `__link_set_aside`.
 //!
 //! ```text
 //! key    format 1, the link's name, its id, the message's number

@@ -51,7 +51,7 @@ impl Store {
     /// Appends `records` in one batch, and returns the first offset once the batch is durable.
     pub(super) async fn append(
         &self,
-        guard: Option<&Guard>,
+        guard: &Guard,
         records: impl Iterator<Item = (Key, Option<Bytes>)>,
     ) -> Result<Offset, Failure> {
         let records: Vec<_> = records
@@ -76,12 +76,12 @@ impl Store {
         let id = topic.partition_id(topic.partition_of(self.link.as_bytes()));
         let writer = self.node.queued_writer(id).map_err(failed)?;
         let append = topic.append_of(&records, Ack::Durable);
-        let ticket = writer.append_guarded(append, || guard.cloned()).await;
+        let ticket = writer.append_guarded(append, || Some(guard.clone())).await;
         let appended = ticket.map_err(failed)?.await.map_err(failed)?;
         Ok(appended.base_offset)
     }
 
-    pub(super) async fn delete(&self, guard: Option<&Guard>, keys: &[Key]) -> Result<(), Failure> {
+    pub(super) async fn delete(&self, guard: &Guard, keys: &[Key]) -> Result<(), Failure> {
         for part in keys.chunks(TOMBSTONES_MAX) {
             let tombstones: Vec<_> = part.iter().map(|key| (*key, None)).collect();
             self.append(guard, tombstones.into_iter()).await?;

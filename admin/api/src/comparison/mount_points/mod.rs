@@ -1,18 +1,18 @@
 //! The mount points of all nodes, which confine a token's rules at the admin listener.
 //!
 //! The admin listener has no mount point, and a device's token is valid at every node. So a node
-//! must know the mount points of the others, also while they are down. From feature level 7, each
-//! node records its own in the metadata.
+//! must know the mount points of the others, also while they are down. Each node records its own in
+//! the metadata.
 //!
-//! The nodes also ask each other, which covers the lower levels and the time in which the level
-//! rises. Mount points cannot change while a node runs, so each incarnation is asked only until it
-//! has answered. Both bodies of the call carry all that the sender has heard, which tells a restarted
-//! node about the nodes that are down.
+//! The nodes also ask each other, which covers a node that has no record yet. Mount points cannot
+//! change while a node runs, so each incarnation is asked only until it has answered. Both bodies of
+//! the call carry all that the sender has heard, which tells a restarted node about the nodes that
+//! are down.
 //!
 //! A gateway's record stays after the gateway has left, while it has a template that no present
-//! node has. Once the level has risen, a node also records what it has heard of nodes without a
-//! record. A broker that is down, and of which nothing is known, then fails closed: no Allow of a
-//! token counts, and each Deny covers all topics.
+//! node has. A node also records what it has heard of nodes without a record. A broker that is down,
+//! and of which nothing is known, fails closed: no Allow of a token counts, and each Deny covers all
+//! topics.
 
 mod record;
 
@@ -26,7 +26,7 @@ use bytes::Bytes;
 use mainstem_broker::{Caller, MountPoint};
 use mainstem_config::Config;
 use mainstem_env::Env;
-use mainstem_metadata::{Broker, Command, FeatureLevel, Image};
+use mainstem_metadata::{Broker, Command, Image};
 use mainstem_peers::{CallError, Peers, Service};
 use mainstem_record::{BrokerId, Incarnation};
 use parking_lot::Mutex;
@@ -48,10 +48,11 @@ pub(super) type MountPointsByNode = BTreeMap<BrokerId, NodeMountPoints>;
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct NodeMountPoints {
     /// The incarnation that has these mount points. `None` if the node is only presumed to have
-    /// none, because it is joining or runs a release without mount points.
+    /// none, because it is joining.
     incarnation: Option<Incarnation>,
     templates: BTreeSet<String>,
-    /// True if the node runs 0.6.0, and may have a mount point that `templates` lacks.
+    /// True if the node may have a mount point that `templates` lacks. Only a node of 0.7.0 sets
+    /// this, for a node of 0.6.0 that it has heard, and it requires the key.
     has_others: bool,
 }
 
@@ -126,19 +127,17 @@ fn forget_former_nodes(known: &mut MountPointsByNode, here: &Started, image: &Im
 }
 
 /// Whether a node that does not serve the call may count as having no mount point. A joining node
-/// has never served a client, and the releases below feature level 6 have no mount points.
-fn is_joining_or_old(image: &Image, node: &Broker) -> bool {
+/// has never served a client.
+fn is_joining(image: &Image, node: &Broker) -> bool {
     let is_first_start = node.incarnation.0 == image.incarnation_floor.saturating_add(1);
-    node.roles.gateway || is_first_start || image.feature_level < FeatureLevel::V6
+    node.roles.gateway || is_first_start
 }
 
 /// Whether a node that is down, and of which nothing is known, may count as having no mount point in
-/// a cluster where no other node has one. Below level 7, such a cluster must go on serving after a
-/// restart without one broker. At level 7, every node that has served clients has a record, unless it
-/// failed just as the level rose.
+/// a cluster where no other node has one. Every node that has served clients has a record, unless it
+/// has been down since the feature level was below 7.
 fn may_be_presumed_plain(image: &Image, node: &Broker) -> bool {
-    let needs_record =
-        image.feature_level >= FeatureLevel::V7 && !node.lost && !is_joining_or_old(image, node);
+    let needs_record = !node.lost && !is_joining(image, node);
     node.fenced && !needs_record
 }
 
@@ -163,21 +162,12 @@ pub(super) async fn follow(env: Env, admin: Weak<Admin>) {
             return;
         }
 
-        let metadata = here.metadata.clone();
-        let level = metadata.image().feature_level;
         admin.mount_points.learn(here).await;
-        if level >= FeatureLevel::V7 {
-            admin.mount_points.record_heard(here).await;
-            report_former_gateways(&metadata.image(), &mut reported);
-        }
+        admin.mount_points.record_heard(here).await;
+        report_former_gateways(&here.core.image(), &mut reported);
         drop(admin);
 
-        // A rise of the level ends the pause, so that what was heard is recorded at once.
-        let mut changes = metadata.changes();
-        let risen = changes.wait_for(|_| metadata.image().feature_level > level);
-        if let Ok(Err(_closed)) = env.timeout(PERIOD, risen).await {
-            return;
-        }
+        env.sleep(PERIOD).await;
     }
 }
 
@@ -272,7 +262,7 @@ impl MountPoints {
         let mut known = self.0.lock();
         for (node, of_node) in heard {
             let kept = known.entry(node).or_default();
-            // The tags of 0.6.0 may tell another node more than they have told this one.
+            // A complete list replaces one that may lack a mount point.
             let rank = |entry: &NodeMountPoints| (entry.incarnation, !entry.has_others);
             if rank(&of_node) > rank(kept) {
                 *kept = of_node;
@@ -304,13 +294,13 @@ impl MountPoints {
 
         for (node, answer) in asked {
             match answer.await {
-                Ok(Ok(body)) => self.take_report(here, node, &body),
+                Ok(Ok(body)) => self.take_report(&body),
                 Ok(Err(
                     CallError::NoService
                     | CallError::Rejected {
                         code: UNAVAILABLE, ..
                     },
-                )) if is_joining_or_old(&image, node) => {
+                )) if is_joining(&image, node) => {
                     self.0.lock().entry(node.id).or_default();
                 }
                 _ => {}
@@ -358,26 +348,9 @@ impl MountPoints {
         nodes
     }
 
-    fn take_report(&self, here: &Started, node: &Broker, body: &[u8]) {
-        let Some(mut report) = Report::decode(body) else {
-            return;
-        };
-
-        let heard = report.mount_points.take().unwrap_or_else(|| {
-            // 0.6.0 sends only tags, which can be compared with the templates of other nodes.
-            let candidates = self
-                .all(here)
-                .into_values()
-                .flat_map(|of_node| of_node.templates)
-                .collect();
-            let templates = report.tagged_mount_points(here, &candidates);
-            let of_node = NodeMountPoints {
-                incarnation: Some(node.incarnation),
-                has_others: templates.is_none(),
-                templates: templates.unwrap_or_default(),
-            };
-            BTreeMap::from([(node.id, of_node)])
-        });
-        self.merge(heard);
+    fn take_report(&self, body: &[u8]) {
+        if let Some(heard) = Report::decode(body).and_then(|report| report.mount_points) {
+            self.merge(heard);
+        }
     }
 }

@@ -1,10 +1,10 @@
-//! Records this node's mount points in the metadata, from feature level 7.
+//! Records this node's mount points in the metadata.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use mainstem_broker::Core;
 use mainstem_config::Config;
-use mainstem_metadata::{Command, FeatureLevel, Metadata};
+use mainstem_metadata::{Command, Metadata};
 
 use super::own_templates;
 
@@ -43,13 +43,12 @@ pub async fn record_mount_points(config: &Config, core: Arc<Core>, metadata: Met
 // === impl Recorder ===
 
 impl Recorder {
-    /// Whether the metadata can hold this node's mount points, and lacks them.
+    /// Whether this incarnation is registered, and the metadata lacks its mount points.
     fn is_due(&self) -> bool {
         let image = self.metadata.image();
         let me = self.core.me();
 
-        image.feature_level >= FeatureLevel::V7
-            && image.member(me.broker) == Some(me)
+        image.member(me.broker) == Some(me)
             && image.mount_points.get(&me.broker) != Some(&self.templates)
     }
 
@@ -73,8 +72,7 @@ impl Recorder {
         }
     }
 
-    /// Records the mount points when the feature level rises, and when this gateway registers again
-    /// after the cluster has removed it.
+    /// Records the mount points when this gateway registers again after the cluster has removed it.
     async fn keep_recorded(self) {
         let mut changes = self.metadata.changes();
         loop {
