@@ -234,7 +234,6 @@ def test_each_change_needs_the_right_of_its_kafka_request(secured):
 def test_any_node_changes_what_other_nodes_hold(make_cluster, end_cluster):
     cluster = make_cluster("changes", 3, SETTINGS)
     api, cli = Api(cluster.nodes[3]), CommandLine(cluster.nodes[3])
-    until(lambda: api.get("/cluster/status")["feature_level"] >= 3, "the feature level", LIMIT_S)
 
     def is_on(*nodes):
         (partition,) = api.items("/topics/partitions", name="moved")

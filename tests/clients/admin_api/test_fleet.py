@@ -106,18 +106,6 @@ def test_waiting_commands_are_counted_and_then_delivered(make_broker: Callable[.
     node.stop()
 
 
-def test_nothing_is_counted_until_the_whole_cluster_is_upgraded(make_broker: Callable[..., Broker]) -> None:
-    node = make_broker("fleet-held", {"mainstem.feature.level.max": "3"})
-    api = Api(node)
-    publish(api, "commands/pump")
-    with closing(connect(node, "pump")):
-        assert [(one["client_id"], one["waiting"]) for one in api.items("/mqtt/devices")] == [("pump", None)]
-    assert [api.get_status("/mqtt/fleet"), api.get_status("/mqtt/devices", waiting=True)] == [503, 503]
-    assert [one["per_second"] for one in api.items("/topics", rates=True)] == [None]
-    assert api.get("/backups")["state"] == "not_configured"
-    node.stop()
-
-
 def test_a_backlog_beyond_the_budget_is_a_lower_bound(broker: Broker) -> None:
     api = Api(broker)
     api.post("/topics/create", name="firmware", partitions=1)

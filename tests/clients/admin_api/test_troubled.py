@@ -506,11 +506,3 @@ def test_disconnects_survive_a_restart_with_presence(make_broker, has_emqx_reaso
     query = {"client_id": "returned", "missing": True}
     until(lambda: "the client disconnected" in str(api.send("GET", "/mqtt/device", query)), "why")
     node.stop()
-
-
-def test_there_is_no_verdict_until_the_whole_cluster_is_upgraded(make_broker):
-    node = make_broker("troubled-held", {"mainstem.feature.level.max": "4"})
-    with closing(connect(node, "pump")):
-        assert verdict(Api(node), "pump") is None
-    assert Api(node).get_status("/mqtt/troubled") == 503
-    node.stop()

@@ -173,9 +173,3 @@ def test_a_step_is_checked_before_it_moves_anybody(cluster, fleet):
     for wrong in ({"node": 9}, {"to": [2, 9]}):
         assert api.post_status("/mqtt/rebalance", run=1, disconnect=moves | wrong) == 404
     assert [node["clients"] for node in api.post("/mqtt/rebalance")["nodes"]] == [2, 0, 0]
-
-
-def test_it_waits_for_feature_level_6(make_broker):
-    node = make_broker("rebalance-held", {"mainstem.feature.level.max": "5"})
-    assert "feature level 6" in Operator(node).error("rebalance")
-    node.stop()

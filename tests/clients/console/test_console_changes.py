@@ -195,7 +195,6 @@ def test_a_user_gets_roles_a_password_and_a_ban(visit, secured):
 def test_a_node_is_drained_and_put_back(visit, make_cluster, end_cluster):
     cluster = make_cluster("console-drain", 4)
     api, console = Api(cluster.nodes[1]), visit(cluster.nodes[1])
-    until(lambda: api.get("/cluster/status")["feature_level"] >= 3, "the feature level", 60)
     console.open("/")
     console.press("Drain", console.row("Nodes", "Node 4"))
     finish(console, "Drain")

@@ -10,7 +10,7 @@ from harness.gateways import Gateways
 from harness.kafka_connection import KafkaConnection, errors, logged_in, values
 from harness.secured_cluster import KafkaLogin, SecuredCluster
 from harness.wait import until
-from released import RELEASES
+from released import FLOOR_LEVEL
 from upgrades.test_upgrade import released, run_release  # noqa: F401
 
 LIMIT_S = 60
@@ -120,9 +120,9 @@ def test_a_changed_acl_reaches_a_channel_that_is_open(gateways, alice):
         until(lambda it=wanted: errors(alice.call("Produce v9", **fields)) == it, "the ACL", LIMIT_S)
 
 
-@pytest.mark.parametrize(("level", "has_channel"), [(2, True), (2, False), (3, False), (4, False)])
-def test_a_request_in_flight_gets_no_rights_from_a_new_user_of_its_name(request, tmp_path, level, has_channel):
-    cluster = SecuredCluster(tmp_path, 1, {"mainstem.feature.level.max": level}, relayed=True)
+@pytest.mark.parametrize("has_channel", [True, False])
+def test_a_request_in_flight_gets_no_rights_from_a_new_user_of_its_name(request, tmp_path, has_channel):
+    cluster = SecuredCluster(tmp_path, 1, relayed=True)
     request.session.clusters.append(cluster)
     broker = cluster.start().nodes[1]
     broker.add_user(USER, PASSWORD)
@@ -156,14 +156,10 @@ def test_a_request_in_flight_gets_no_rights_from_a_new_user_of_its_name(request,
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("released", RELEASES[1:], indirect=True)
 @pytest.mark.parametrize("old", ["broker", "gateway"])
 def test_a_user_is_served_between_a_released_node_and_a_new_one(request, released, tmp_path, old):  # noqa: F811
-    cluster = SecuredCluster(tmp_path, 1, {"mainstem.feature.level.max": 2} if old == "gateway" else {})
+    cluster = SecuredCluster(tmp_path, 1, {"mainstem.feature.level.max": FLOOR_LEVEL} if old == "gateway" else {})
     request.session.clusters.append(cluster)
-    # The nodes share the file of `mainstem init`, and a released node does not know this key.
-    config = cluster.nodes[1].config
-    config.write_text(config.read_text().replace("mqtt.header.format", "# mqtt.header.format"))
     if old == "broker":
         run_release(cluster.nodes[1], released)
     broker = cluster.start().nodes[1]
@@ -172,7 +168,6 @@ def test_a_user_is_served_between_a_released_node_and_a_new_one(request, release
     with Gateways(cluster) as gateways:
         gateway = gateways.create()
         if old == "gateway":
-            del gateway.settings["mainstem.feature.level.max"]
             run_release(gateway, released)
         gateway.start()
         gateways.wait_live()

@@ -274,13 +274,6 @@ def test_registering_covers_older_versions_and_no_subject_of_another_topic(broke
     assert values(broker, "late") == [new + reading(1), old + large, new + reading(3)]
 
 
-def test_a_held_cluster_rejects_schemas(make_broker):
-    node = make_broker("schemas-held", {"mainstem.feature.level.max": 4})
-    with pytest.raises(AssertionError, match="feature level 5"):
-        set_schema(node, "early")
-    node.stop()
-
-
 @pytest.mark.parametrize(
     ("name", "text", "error"),
     [
@@ -439,15 +432,3 @@ def test_a_wrong_message_and_other_traffic_are_warned_of(broker, cli, devices, t
     assert "mixed/1/status" in cli.error("schema", "set", "mixed", "--frame", code=0)
     changed = cli.error("schema", "set", *source, "--message", "Command", "--register", code=0)
     assert "changes from Reading to Command" in changed
-
-
-def test_level_5_takes_only_what_its_nodes_can_compile(make_broker, tmp_path):
-    node = make_broker("schemas-held-5", {"mainstem.feature.level.max": 5})
-    cli, name = CommandLine(node), "google/type/fraction.proto"
-    save(tmp_path, {"root.proto": f'import "{name}"; message M {{}}'})
-    cli.run("topic", "create", "held")
-    command = ["schema", "set", "held", "--file", tmp_path / "root.proto"]
-    assert f"{name} is built in only from feature level 6" in cli.error(*command)
-    save(tmp_path, {name: "package google.type; message Fraction {}"})
-    cli.run(*command)
-    node.stop()

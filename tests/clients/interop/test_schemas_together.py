@@ -101,16 +101,6 @@ def test_an_empty_message_is_a_reading_unless_it_deletes(framer):
     expect_replay(framer, "zero/#", *[b""] * 7)
 
 
-def test_an_empty_delayed_will_is_no_reading_below_level_6(make_broker, registry):
-    node = make_broker("framed-held", {**registry, "mqtt.emqx.topics": "true", "mainstem.feature.level.max": 5})
-    Api(node).post("/topics/create", name="zero")
-    frame(node, "zero")
-    Device(node).start(will=Message("$delayed/1/zero/1", b"", 1)).drop()
-    until(lambda: values(node, "zero"), "the will", LIMIT_S)
-    assert values(node, "zero") == [None]
-    node.stop()
-
-
 def test_a_schema_that_a_header_names_is_not_the_topics(framer):
     set_avro(framer, "named")
     header = ["__value_schema_id", to_binary(b"\1" + bytes(16))]

@@ -93,9 +93,8 @@ def test_the_gaps_of_two_power_cuts_show_only_with_the_next_record(make_cluster,
     node.verify()
 
 
-@pytest.mark.parametrize(("count", "settings"), [(1, {"mainstem.feature.level.max": 5}), (3, {})])
-def test_the_gap_shows_at_once_below_level_6_and_with_several_brokers(make_cluster, end_cluster, count, settings):
-    cluster = start(make_cluster, f"hidden-not-{count}", count, settings)
+def test_the_gap_shows_at_once_with_several_brokers(make_cluster, end_cluster):
+    cluster = start(make_cluster, "hidden-not", 3)
     end = report(cluster)
     commit(cluster, "ahead", "tele", {0: end + 5})
     cut_power(cluster)

@@ -15,7 +15,7 @@ from harness.wait import until
 
 SETTINGS = {"share.coordinator.state.topic.num.partitions": "2"}
 LAG = "mainstem_consumer_group_lag_records"
-ACCEPT, COUNT, UNSUPPORTED_VERSION = 1, 10, 35
+ACCEPT, COUNT = 1, 10
 
 
 @pytest.fixture(scope="module")
@@ -162,21 +162,6 @@ def test_a_restored_group_continues_across_the_gap(cluster, gateway, make_cluste
         assert work(node, name, (new, new)) == [new]
     assert offsets(node, name) == [(new + 1, 0)]
     end_cluster(target)
-
-
-def test_a_cluster_that_holds_its_feature_level_has_no_share_groups(make_broker):
-    node = make_broker("share-held", {"mainstem.feature.level.max": "2"})
-    for what, fields in {
-        "ShareGroupHeartbeat v1": {"group_id": "g", "member_id": "m", "subscribed_topic_names": ["t"]},
-        "AlterShareGroupOffsets v0": {"group_id": "g"},
-        "DescribeShareGroupOffsets v1": {"groups": [{"group_id": "g", "topics": None}]},
-    }.items():
-        assert errors(call(node, what, **fields)) == {UNSUPPORTED_VERSION}, what
-    assert "upgraded" in rejection(node, "group", "config", "g", "share.auto.offset.reset=earliest")
-    versions = call(node, "ApiVersions v4", client_software_name="test", client_software_version="1")
-    finalized = [feature["name"] for feature in versions["finalized_features"]]
-    assert "group.version" in finalized and "share.version" not in finalized
-    node.stop()
 
 
 def test_a_share_group_is_assigned_at_most_once_in_its_assignment_interval(broker):

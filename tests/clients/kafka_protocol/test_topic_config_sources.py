@@ -6,11 +6,14 @@ from differential.cases.configs import APPEND, DELETE, SET
 from differential.cases.shapes import TOPIC, named, pairs
 from harness import tier
 from harness.api import Api
+from harness.broker import Broker
 from harness.command_line import CommandLine
 from harness.kafka_connection import KafkaConnection, errors
 from harness.mqtt_link import publish_all
 from harness.operations import LIMIT_S, ask
 from harness.wait import until
+from released.contents import BACKUP, unpack
+from released.write_low_levels import CHOICES, OWN_CONFIGS
 from suites.brokers import apache_kafka
 from tiering.test_tier_restore import manifests, restore
 
@@ -104,25 +107,16 @@ def shown(node, topic):
     return found["configs"], found["disk_share_percent"]
 
 
-def test_an_upgrade_and_a_backup_reclassify_only_the_brokers_values(make_broker, monkeypatch, tmp_path):
-    node, expected = make_broker("sources-old", restartable=True), {"plain": {}, "exempt": {"retention.ms": MONTH}}
-    node.stop()
-    node.data_dir, command = tmp_path / "data", node.command
-    with monkeypatch.context() as patch:
-        patch.setattr(node, "command", lambda: ["env", "MAINSTEM_FEATURE_LEVEL_MAX=4", *command()])
-        node.start()
-    for topic, configs in expected.items():
-        publish_all(node, f"{topic}/1", ["21"])
-        change(node, topic, [(SET, *config) for config in configs.items()])
-    assert own(node, "exempt").keys() == {"retention.ms", "retention.bytes", "mqtt.history.compression"}
+def test_an_upgrade_and_a_backup_reclassify_only_the_brokers_values(request, make_broker, tmp_path):
+    contents, expected = unpack(CHOICES, tmp_path), OWN_CONFIGS
+    node = Broker(tmp_path / "node-1", contents.settings)
+    request.session.brokers.append(node)
+    node.start()
     before = {topic: shown(node, topic) for topic in expected}
-    ask(node, "backup", tmp_path / "4", "--without-records")
-    node.restart()
-    until(lambda: not own(node, "plain"), "feature level 5")
-    ask(node, "backup", tmp_path / "5", "--without-records")
-    restored = [make_broker(f"sources-{level}") for level in "45"]
-    for target, level in zip(restored, "45", strict=True):
-        ask(target, "restore", tmp_path / level)
+    ask(node, "backup", tmp_path / "upgraded", "--without-records")
+    restored = [make_broker(f"sources-{name}") for name in ("old", "upgraded")]
+    for target, backup in zip(restored, (BACKUP, "upgraded"), strict=True):
+        ask(target, "restore", tmp_path / backup)
     for target in (node, *restored):
         assert {topic: own(target, topic) for topic in expected} == expected
         for topic, configs in expected.items():
@@ -227,22 +221,6 @@ def test_unsetting_a_retention_says_what_stays_and_what_is_lost(make_broker):
     assert planned("retention.ms") == ([f"{lost} 30d"], None)
     assert planned("retention.bytes") == ([], ["retention.bytes stays at unlimited, which is the default"])
     assert cli.text(*unset) == "config=retention.ms value=30d source=cluster\n"
-    node.stop()
-
-
-def test_below_level_6_an_unset_retention_stores_a_longer_default(make_broker, monkeypatch, tmp_path):
-    node = make_broker("unset-held", {"log.retention.ms": MONTH}, restartable=True)
-    node.stop()
-    node.data_dir, command = tmp_path / "data", node.command
-    with monkeypatch.context() as patch:
-        patch.setattr(node, "command", lambda: ["env", "MAINSTEM_FEATURE_LEVEL_MAX=5", *command()])
-        node.start()
-    publish_all(node, "t/1", ["21"])
-    change(node, "t", [(DELETE, "retention.ms", None)])
-    assert own(node, "t") == {"retention.ms": MONTH}
-    set_default(node, f"log.retention.ms={DAY}")
-    change(node, "t", [(DELETE, "retention.ms", None)])
-    assert described(node, "t")["retention.ms"] == (WEEK, DEFAULT)
     node.stop()
 
 

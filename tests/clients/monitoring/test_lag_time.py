@@ -243,16 +243,6 @@ def test_a_denied_topic_shows_in_no_lag_time(secured):
             assert [one["filter"] for one in listed] == ["$share/w/open/#"]
 
 
-def test_shared_subscriptions_are_not_measured_below_feature_level_5(make_broker):
-    node = make_broker("lag-held", {"mainstem.feature.level.max": "4"})
-    with closing(history.Client(node, "worker")) as worker:
-        worker.subscribe("$share/w/jobs/#")
-        assert Api(node).get_status(SHARED) == 503
-        device = Api(node).get("/mqtt/device", client_id="worker")
-        assert device["backlog"]["complete"] and not device["shared"][0]["waiting"]["complete"]
-    node.stop()
-
-
 def test_every_node_shows_the_trend_and_admits_a_missing_leader(make_cluster):
     cluster = make_cluster("lag-cluster", 3)
     with Gateways(cluster) as gateways:

@@ -120,7 +120,6 @@ def test_health_follows_the_loss_of_nodes(make_cluster, end_cluster):
         until(is_so, f"the cluster is {verdict}", 120, every_s=0.5)
 
     wait_for("healthy", 0)
-    # Other nodes are asked only once the feature level is raised, which health does not wait for.
     api = Api(cluster.nodes[1])
     until(lambda: [one["node"] for one in api.get("/cluster/usage")["items"]] == [1, 2, 3], "the usage of all", 60)
     cluster.nodes[3].kill()

@@ -6,7 +6,6 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -272,16 +271,3 @@ def test_nothing_is_lost_or_reordered_while_subscriptions_churn_and_the_leader_i
             if number not in firsts:
                 firsts.append(number)
         assert firsts == list(range(60))
-
-
-def test_all_records_are_received_below_feature_level_4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    command = Node.command
-    monkeypatch.setattr(Node, "command", lambda node: ["env", "MAINSTEM_FEATURE_LEVEL_MAX=3", *command(node)])
-    cluster = Cluster(tmp_path, 3)
-    try:
-        cluster.start()
-        with closing(Site(Gateways(cluster), "broker")) as site:
-            assert bytes_received_for_one_device(site, site.subscribe("north/own/set")) > UNWANTED_BYTES
-            assert site.reader.metric(PARTIAL_READS) == 0
-    finally:
-        cluster.kill()

@@ -13,7 +13,6 @@ from harness.wait import let_pass, until
 WINDOW_MIN, WINDOW_MAX = 20, 1024
 BATCH = 1000
 PINGREQ = packet(0xC0)
-LEVEL_MAX = "mainstem.feature.level.max"
 
 
 @pytest.fixture
@@ -320,42 +319,6 @@ def test_a_group_at_its_lag_limit_lifts_the_window_of_a_slow_member_at_any_node(
         assert window_of(node, "worker") == WINDOW_MAX
         assert worker.payloads(286) == [*numbered(15, 25), b"live", *numbered(25, 300)]
         worker.leave()
-
-
-def test_a_member_from_before_level_7_gets_its_window_lifted_once_the_level_has_risen(make_cluster):
-    cluster = make_cluster("window-level", 3, {"mqtt.max.subscriber.lag": 150, LEVEL_MAX: 6})
-    first, second, last = cluster.brokers()
-    create_topic(first, "jobs", 1)
-
-    def release(node):
-        node.stop()
-        del node.settings[LEVEL_MAX]
-        node.start()
-        cluster.wait_formed()
-
-    release(first)
-    release(second)
-
-    # Some of these groups have their coordinator at the other node that stays up.
-    workers = {f"worker-{number}": Client([first, second][number % 2], f"worker-{number}") for number in range(12)}
-    for name, worker in workers.items():
-        assert worker.subscribe(f"$share/{name}/jobs/#") == [1]
-
-    release(last)
-    until(lambda: all(int(node.cluster_status()["feature_level"]) > 6 for node in cluster.brokers()), "a new level")
-
-    publisher = Client(first)
-    publisher.store("jobs/slow", numbered(0, 25))
-    publisher.publish("jobs/slow", b"live", qos=0)
-    publisher.store("jobs/slow", numbered(25, 300))
-
-    for _ in range(15):
-        for worker in workers.values():
-            worker.message()
-        time.sleep(0.12)
-
-    for worker in workers.values():
-        assert worker.payloads(11) == [*numbered(15, 25), b"live"]
 
 
 @pytest.mark.long

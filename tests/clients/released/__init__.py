@@ -9,6 +9,8 @@ FIRST_RELEASE = "51fa2d1"
 LEVELS = {FIRST_RELEASE: 1, "a197609c": 2, "48b3056b": 3, "47fa2cc3": 4, "261a0db0": 5, "f1abdd5b": 6, "245dbc21": 7}
 RELEASES = list(LEVELS)
 LAST_RELEASE = RELEASES[-1]
+# The lowest feature level at which this build serves.
+FLOOR_LEVEL = 7
 # The highest feature level that this build supports.
 LATEST_LEVEL = 8
 # Bounds every wait. Only a failing test waits this long, so it allows for a very busy machine.

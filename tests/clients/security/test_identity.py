@@ -147,16 +147,6 @@ def test_every_record_names_its_login_and_no_subscriber_learns_it(node):
     assert [users_in(record) for record in records] == [[b"ann"]] * 25 + [[b"ANONYMOUS"]]
 
 
-def test_a_record_without_retain_names_no_login_below_level_6(make_secured):
-    held = make_secured("identity-held", {"mqtt.header.user": "all", "mainstem.feature.level.max": 5})
-    with closing(Site(held, "held")) as site:
-        device = site.connect()
-        device.store("held/plain")
-        device.store("held/retained", retain=True)
-        assert [users_in(record) for record in site.consume(ADMIN, "held", 2)] == [[], [ADMIN.encode()]]
-    held.stop()
-
-
 def test_a_gateway_overrides_ids_and_names_logins_as_a_broker_does(request):
     settings = {"mqtt.client.id.override": "%u", "mqtt.header.user": "all", "mqtt.allow.without.acl": "true"}
     cluster = SecuredCluster(request.session.directory / "identity-gateway", 1, settings)

@@ -13,8 +13,6 @@ from harness.wait import until
 LIMIT_S = 60.0
 MOUNT_POINT = "mqtt.mount.point"
 DEVICE = ("deny publish firmware/#", "deny subscribe secret", "allow all #")
-# Below level 7, the nodes know each other's mount points only in memory.
-HELD = {"mainstem.feature.level.max": 6}
 X = {"text": "x"}
 
 
@@ -144,12 +142,9 @@ def test_the_mount_point_of_a_node_counts_although_no_listener_uses_it(tmp_path,
         cluster.kill()
 
 
-at_both_levels = pytest.mark.parametrize("cluster", [{}, HELD], ids=["latest", "held"], indirect=True)
-
-
 @pytest.fixture
-def cluster(request, tmp_path, issuer):
-    cluster = SecuredCluster(tmp_path, 3, settings_of(issuer) | getattr(request, "param", {}))
+def cluster(tmp_path, issuer):
+    cluster = SecuredCluster(tmp_path, 3, settings_of(issuer))
     yield cluster
     cluster.kill()
 
@@ -167,7 +162,6 @@ def wait_allowed(node, issuer, expected):
 
 
 @pytest.mark.long
-@at_both_levels
 def test_the_mount_point_of_a_gateway_counts_at_a_broker(cluster, issuer):
     first = cluster.start().members[0]
     wait_allowed(first, issuer, ["fleet/ann/x", "fleet/bob/x"])
@@ -187,7 +181,6 @@ def test_the_mount_point_of_a_gateway_counts_at_a_broker(cluster, issuer):
 @pytest.mark.parametrize(
     ("mount_point", "expected"), [("fleet/%u/", ["fleet/ann/x"]), ("", ["fleet/ann/x", "fleet/bob/x"])]
 )
-@at_both_levels
 def test_a_node_that_is_down_still_counts(cluster, issuer, mount_point, expected):
     first, second, third = cluster.members
     third.settings[MOUNT_POINT] = mount_point
@@ -238,7 +231,6 @@ def test_a_gateways_mount_point_outlasts_a_restart_of_all_brokers(cluster, issue
 
 
 @pytest.mark.long
-@at_both_levels
 def test_a_prefix_stays_ambiguous_while_one_of_its_gateways_is_stopped(cluster, issuer):
     first = cluster.start().members[0]
     with Gateways(cluster) as gateways:
@@ -252,56 +244,6 @@ def test_a_prefix_stays_ambiguous_while_one_of_its_gateways_is_stopped(cluster, 
 
 
 @pytest.mark.long
-def test_a_gateway_that_is_stopped_while_the_level_rises_is_recorded(cluster, issuer):
-    first, second, _ = cluster.members
-    first.settings |= HELD
-    cluster.start()
-    with Gateways(cluster) as gateways:
-        gateway = gateways.add({MOUNT_POINT: "fleet/%u/"})
-        wait_allowed(second, issuer, ["fleet/ann/x"])
-        gateway.stop()
-        gateways.wait_listed(second, "gateways", [])
-
-    first.settings["mainstem.feature.level.max"] = 7
-    first.restart()
-    wait_allowed(first, issuer, ["fleet/ann/x"])
-    until(lambda: "still confine tokens" in second.log_path.read_text(), "the gateway's record", LIMIT_S)
-
-    restart_together(*cluster.members)
-    wait_allowed(first, issuer, ["fleet/ann/x"])
-
-
-@pytest.mark.long
-def test_a_running_node_records_its_mount_point_when_the_level_rises(cluster, issuer):
-    first, _, third = cluster.members
-    first.settings |= HELD
-    third.settings[MOUNT_POINT] = "fleet/%u/"
-    cluster.start()
-
-    first.settings["mainstem.feature.level.max"] = 7
-    first.restart()
-    until(lambda: "recorded the mount points" in third.log_path.read_text(), "the third node's record", LIMIT_S)
-
-    restart_without_the_third(cluster)
-    wait_allowed(first, issuer, ["fleet/ann/x"])
-
-
-@pytest.mark.long
-@at_both_levels
 def test_a_cluster_without_mount_points_does_not_wait_for_an_unknown_node(cluster, issuer):
     restart_without_the_third(cluster.start())
     wait_allowed(cluster.members[0], issuer, ["fleet/ann/x", "fleet/bob/x"])
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("cluster", [HELD], indirect=True)
-def test_a_held_cluster_with_a_mount_point_waits_for_an_unknown_node(cluster, issuer):
-    first, _, third = cluster.members
-    first.settings[MOUNT_POINT] = "fleet/%u/"
-    restart_without_the_third(cluster.start())
-
-    status, answer = bearer(first, issuer, "ann").send("POST", "/mqtt/publish", {}, {"topic": "x", "payload": X})
-    assert (status, "the mount points of node" in answer["error"]) == (503, True)
-
-    third.start()
-    wait_allowed(first, issuer, ["fleet/ann/x"])

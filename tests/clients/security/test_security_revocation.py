@@ -160,14 +160,6 @@ def test_a_rejected_or_unreadable_list_degrades_the_health_until_it_is_repaired(
     assert node.metric(REJECTED) == 0
 
 
-def test_below_level_6_a_rejected_list_is_a_note(start):
-    node = start({"mainstem.feature.level.max": 5})
-    replace_crl(node, b"no list")
-    health = wait_finding(node, "it is not PEM")
-    assert (health["verdict"], health["reasons"], len(health["notes"])) == ("healthy", [], 1)
-    assert node.metric(REJECTED) == 1
-
-
 def test_a_list_of_an_unknown_issuer_gets_a_note(start):
     node = start()
     replace_crl(node, foreign_authority(node).revocation_list(issuer=x509.Name.from_rfc4514_string("CN=Factory")))

@@ -166,10 +166,3 @@ def test_a_gateway_and_a_node_that_was_down_reject_the_certificate(tmp_path):
             assert not admits(absent, certificate)
     finally:
         cluster.kill()
-
-
-def test_below_level_6_revoke_names_the_ban(make_secured):
-    node = make_secured("revoked-names-held", {"mainstem.feature.level.max": 5})
-    assert "ban add user" in node.cli("cert", "revoke", "pump", code=1).stderr
-    assert not record(node, node.authority.issue("CN=pump"))
-    node.stop()

@@ -22,11 +22,8 @@ def publish(node: Broker, payload: bytes) -> Path:
     return segment
 
 
-@pytest.mark.parametrize(("level", "version"), [(3, 1), (4, 2)])
-def test_checkpoint_takes_updates_from_level_4_and_shows_a_lost_record(
-    tmp_path: Path, level: int, version: int
-) -> None:
-    node = Broker(tmp_path, {"mainstem.feature.level.max": level, "mainstem.journal.bytes": 0})
+def test_checkpoint_takes_updates_and_shows_a_lost_record(tmp_path: Path) -> None:
+    node = Broker(tmp_path, {"mainstem.journal.bytes": 0})
     checkpoint = node.data_dir / "log/checkpoint"
     try:
         node.start()
@@ -36,8 +33,8 @@ def test_checkpoint_takes_updates_from_level_4_and_shows_a_lost_record(
     finally:
         node.kill()
     after = checkpoint.read_bytes()
-    assert after[:8] == b"MSCP" + struct.pack("<I", version)
-    assert after.startswith(before.rstrip(b"\0")) == (level == 4)
+    assert after[:8] == b"MSCP" + struct.pack("<I", 2)
+    assert after.startswith(before.rstrip(b"\0"))
     node.verify()
     segment.write_bytes(segment.read_bytes()[:kept_bytes])
     with pytest.raises(AssertionError, match=segment.name):

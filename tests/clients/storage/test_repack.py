@@ -163,15 +163,6 @@ def test_kafkajs_without_plug_ins_reads_the_repacked_topic_of_a_publish(make_bro
     node.stop()
 
 
-def test_a_held_level_creates_topics_without_the_config_and_rejects_it(make_broker):
-    node = make_broker("repack-held", {**SETTINGS, "mainstem.feature.level.max": "2"})
-    publish(node, "created", range(1))
-    wire = Wire(node.bootstrap)
-    assert wire.describe(TOPIC, "created")[CODEC].value == "none"
-    assert wire.alter(TOPIC, "created", CODEC, "gzip").code == INVALID_CONFIG
-    node.stop()
-
-
 def test_segments_are_repacked_before_they_are_tiered(make_broker, make_store):
     store = make_store("repack-tier")
     # The uploader must wake the cleaner.

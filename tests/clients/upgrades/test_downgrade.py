@@ -1,4 +1,4 @@
-"""While mainstem.feature.level.max holds the level at that of a release, the release can run again on the same data."""
+"""While mainstem.feature.level.max holds the level of the last release, that release can run again on the same data."""
 
 import pytest
 from confluent_kafka import TopicPartition
@@ -13,21 +13,20 @@ from harness.operations import ask, rejection
 from harness.records import Message
 from harness.tier_objects import admin_of, alter
 from harness.wait import until
-from released import LATEST_LEVEL, LEVELS, write_data, write_level_3, write_level_5
+from released import FLOOR_LEVEL, LATEST_LEVEL, write_data, write_level_3, write_level_5
 from released.contents import Contents
 from released.deployment import Deployment
 from storage.test_retention_trim import LOWERED, RECORDS, SETTINGS, log_start, wait_freed
 from upgrades import test_released_data as checks
 from upgrades.test_upgrade import exchange_messages, level_of, level_supported_by, released, share_jobs  # noqa: F401
 
-HELD = {"mainstem.feature.level.max": 2}
+HELD = {"mainstem.feature.level.max": FLOOR_LEVEL}
 # A node stores a snapshot of the metadata after so many commands.
 SNAPSHOT_ENTRIES = 5000
-to_level_2 = pytest.mark.parametrize("released", ["a197609c"], indirect=True)
 
 
-def run_held(node, program, level=2):
-    """The variable stays set for the release too. Release 0.2.0 ignores it."""
+def run_held(node, program, level=FLOOR_LEVEL):
+    """The variable stays set for the release too."""
     node.command = lambda: ["env", f"MAINSTEM_FEATURE_LEVEL_MAX={level}", program, *type(node).command(node)[1:]]
 
 
@@ -68,7 +67,6 @@ class Clients:
         (node.kill if is_killed else node.stop)()
         node.start()
         self.cluster.wait_formed()
-        # A coordinator of 0.2.0 can forget a commit that arrives while its partition rolls to take the node back.
         for topic in self.cluster.replicas:
             self.cluster.wait_whole(topic)
         self.payer.commit()
@@ -116,25 +114,7 @@ class Clients:
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize(
-    ("released", "count", "is_killed"),
-    [
-        ("a197609c", 1, False),
-        ("a197609c", 1, True),
-        ("a197609c", 3, False),
-        ("48b3056b", 1, True),
-        ("48b3056b", 3, False),
-        ("47fa2cc3", 1, True),
-        ("47fa2cc3", 3, False),
-        ("261a0db0", 1, True),
-        ("261a0db0", 3, False),
-        ("f1abdd5b", 1, True),
-        ("f1abdd5b", 3, False),
-        ("245dbc21", 1, True),
-        ("245dbc21", 3, False),
-    ],
-    indirect=["released"],
-)
+@pytest.mark.parametrize(("count", "is_killed"), [(1, False), (1, True), (3, False)])
 def test_the_release_reads_a_held_cluster(request, released, make_store, end_cluster, count, is_killed):  # noqa: F811
     level = level_supported_by(released)
     name = f"downgrade-{level}-{count}-{is_killed}"
@@ -150,9 +130,7 @@ def test_the_release_reads_a_held_cluster(request, released, make_store, end_clu
         run_held(node, binary(), level)
         clients.restart(node)
         bundle = ask(node, "debug", "bundle", cluster.directory / f"bundle-{node.number}.tar.gz")
-        # Nodes of 0.2.0 give no files to a bundle.
-        assert bundle["nodes"] == list(range(1, (node.number if level == 2 else count) + 1))
-        assert all("older release" in one["error"] for one in bundle["unreachable"])
+        assert bundle["nodes"] == list(range(1, count + 1))
     clients.subscribe_and_leave("sleeper", "alarm/#")
     for node in nodes:
         clients.raise_alarms(node)
@@ -180,13 +158,12 @@ def test_the_release_reads_a_held_cluster(request, released, make_store, end_clu
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("released", [release for release, level in LEVELS.items() if level >= 3], indirect=True)
 @pytest.mark.parametrize("direction", ["upgrade", "downgrade"])
 def test_features_from_level_3_on_continue_with_the_other_binary(released, direction, tmp_path):  # noqa: F811
     """One binary writes the first half of a fixture, a mixed cluster writes the rest, and the other binary reads."""
     before, after = (released, binary()) if direction == "upgrade" else (binary(), released)
     level = level_supported_by(released)
-    settings = write_data.SETTINGS | write_level_3.SETTINGS | (write_level_5.SETTINGS if level >= 5 else {})
+    settings = write_data.SETTINGS | write_level_3.SETTINGS | write_level_5.SETTINGS
     contents = Contents(nodes=3, killed=False, settings=settings)
     steady = checks.PATIENT | checks.UNBALANCED
     with (
@@ -227,7 +204,6 @@ def test_features_from_level_3_on_continue_with_the_other_binary(released, direc
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-@to_level_2
 def test_the_release_reads_a_tier_restore_of_a_held_node(request, released, make_broker, make_store):  # noqa: F811
     settings = make_store("downgrade-tier").settings()
     lost = make_broker("downgrade-tier-lost", settings)
@@ -241,77 +217,40 @@ def test_the_release_reads_a_tier_restore_of_a_held_node(request, released, make
     run_held(node, binary())
     restored = tier.command(node.start(), "restore", "--force")
     assert restored.returncode == 0, restored.stderr
-    # Level 2 has no log start in a gap.
     empty = tier.wait_status(node, "events", lambda _: True, "is restored", partition=1)
-    assert empty.log_start == empty.local_start
     run_held(node, released)
     node.restart()
     assert tier.consume(node, "events", tiered) == tier.numbered(tiered)
     tier.produce(node, "events", [b"new"], partition=1)
-    assert tier.consume(node, "events", 1, empty.log_start, partition=1) == [b"new"]
+    assert tier.consume(node, "events", 1, empty.local_start, partition=1) == [b"new"]
     node.stop()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("released", ["48b3056b"], indirect=True)
-def test_the_release_reads_packs_with_a_seekable_dictionary(request, released, make_broker, make_store):  # noqa: F811
-    settings = make_store("downgrade-packs").settings()
-    lost = make_broker("downgrade-packs-lost", settings)
-    # A smaller segment gets no dictionary.
-    tier.create_topic(lost, "events", config={**tier.TOPIC, "segment.bytes": str(2 << 20)})
-    tier.produce(lost, "events", tier.numbered(3000))
-    tiered = tier.wait_only_active(lost, "events").tier_end
-    lost.stop()
-
-    node = Broker(request.session.directory / "downgrade-packs-restored", settings, restartable=True)
-    request.session.brokers.append(node)
-    run_held(node, binary(), 3)
-    restored = tier.command(node.start(), "restore", "--force")
-    assert restored.returncode == 0, restored.stderr
-    run_held(node, released, 3)
-    node.restart()
-    assert tier.consume(node, "events", tiered) == tier.numbered(tiered)
-    node.stop()
-
-
-def test_a_feature_above_the_held_level_says_what_to_change(make_broker, tmp_path):
-    source, target = (make_broker(f"held-{name}", HELD) for name in ("source", "target"))
-    file = tmp_path / "backup"
-    ask(source, "backup", file, "--without-records")
-    message = rejection(target, "restore", file)
-    assert "needs feature level 3" in message and "mainstem.feature.level.max" in message
-    until(lambda: "holds the feature level back" in target.log_path.read_text(), "the warning at the start")
-    for node in source, target:
-        node.stop()
 
 
 def test_a_backup_is_restored_at_its_own_level_or_a_higher_one(make_broker, tmp_path):
-    held = {"mainstem.feature.level.max": 3}
-    nodes = {"level-3": make_broker("backup-level-3", held), "latest": make_broker("backup-latest")}
+    nodes = {"held": make_broker("backup-held", HELD), "latest": make_broker("backup-latest")}
     for name, node in nodes.items():
         tier.create_topic(node, "orders", config={})
         ask(node, "backup", tmp_path / name, "--without-records")
         node.stop()
-    # Release 0.3.0 rejects a catalog with a field that it does not know.
-    assert '"feature_level"' not in (tmp_path / "level-3").read_text()
 
-    held_target, target = make_broker("restore-level-3", held), make_broker("restore-latest")
+    held_target, target = make_broker("restore-held", HELD), make_broker("restore-latest")
+    until(lambda: "holds the feature level back" in held_target.log_path.read_text(), "the warning at the start")
     message = rejection(held_target, "restore", tmp_path / "latest")
     assert f"needs feature level {LATEST_LEVEL}" in message and "mainstem.feature.level.max" in message
     for node in held_target, target:
-        ask(node, "restore", tmp_path / "level-3")
+        ask(node, "restore", tmp_path / "held")
         assert "orders" in admin_of(node).list_topics(timeout=tier.LIMIT_S).topics
         node.stop()
 
 
 def test_a_held_cluster_rejects_a_backup_from_a_store_before_it_writes(make_broker, make_store):
-    source, target = (make_broker(f"held-store-{name}", HELD) for name in ("source", "target"))
+    source, target = make_broker("held-store-source"), make_broker("held-store-target", HELD)
     url = f"file://{make_store('held-store').root}"
     tier.create_topic(source, "orders", config={})
     tier.produce(source, "orders", [b"old"])
     ask(source, "backup", "--to", url)
     message = rejection(target, "restore", "--from", url)
-    assert "needs feature level 3" in message and "--resume" not in message
+    assert f"needs feature level {LATEST_LEVEL}" in message and "--resume" not in message
     # Neither a restored topic of this name nor an unfinished restore would allow it.
     tier.create_topic(target, "orders", config={})
     tier.produce(target, "orders", [b"new"])
@@ -323,7 +262,7 @@ def test_a_held_cluster_rejects_a_backup_from_a_store_before_it_writes(make_brok
 def test_a_held_cluster_gives_a_bundle_of_every_node_and_says_who_holds(make_cluster, end_cluster, tmp_path):
     cluster = make_cluster("held-bundle", 3, HELD)
     first = cluster.nodes[1]
-    until(lambda: level_of(first) == "2", "feature level 2", 30)
+    until(lambda: level_of(first) == str(FLOOR_LEVEL), "the held level", 30)
     assert ask(first, "debug", "bundle", tmp_path / "bundle.tar.gz")["nodes"] == [1, 2, 3]
     first.stop()
     first.settings = {key: value for key, value in first.settings.items() if key not in HELD}

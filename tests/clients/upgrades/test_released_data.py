@@ -21,7 +21,7 @@ from harness.operations import call
 from harness.packet_client import PUBREC
 from harness.records import Record, kafka_topic_of
 from harness.wait import until
-from released import FIXTURES, LEVELS, LIMIT_S, RELEASES, wire
+from released import FIRST_RELEASE, FIXTURES, FLOOR_LEVEL, LATEST_LEVEL, LEVELS, LIMIT_S, RELEASES, wire
 from released.contents import (
     BACKUP,
     BACKUPS,
@@ -45,6 +45,10 @@ from released.write_level_7 import RECORDED
 PATIENT = {"broker.session.timeout.ms": "30000", "replica.stall.max.ms": "30000"}
 # A slow test outlasts the first round of balancing. A link that moves with its leader may repeat a record.
 UNBALANCED = {"auto.leader.rebalance.enable": "false", "auto.replica.rebalance.enable": "false"}
+# A node that never returns is soon fenced.
+IMPATIENT = {"broker.session.timeout.ms": "6000"}
+# The offsets that an unclean recovery skips.
+GAP_MIN = 1 << 32
 BAD_PASSWORD, NOT_AUTHORIZED = 0x86, 0x87
 ARCHIVES = sorted(FIXTURES.glob("*/*.tar.xz"))
 CASES = [pytest.param(path, False, id=f"{path.parent.name}-{path.name.split('.')[0]}") for path in ARCHIVES]
@@ -56,6 +60,16 @@ CASES += [
 ]
 # The nodes stopped at once, and the last one had no replicas left to store the end of its client's connection.
 UNSTORED_END = {FIXTURES / release / "three-nodes-stopped.tar.xz" for release in ("47fa2cc3", "261a0db0", "f1abdd5b")}
+# The oldest cluster has the longest way to the floor. The others run with the long tests.
+CLUSTERS = [
+    pytest.param(
+        FIXTURES / release / f"{kind}.tar.xz",
+        id=f"{release}-{kind}",
+        marks=[] if release == FIRST_RELEASE else [pytest.mark.long],
+    )
+    for release in RELEASES
+    for kind in ("three-nodes-stopped", "three-nodes-killed")
+]
 
 
 def test_every_release_has_its_fixtures():
@@ -122,6 +136,54 @@ def test_released_data_is_served_and_takes_new_writes(archive, rebooted, tmp_pat
         deployment.stop()
         for node in deployment.nodes:
             node.verify()
+
+
+@pytest.mark.parametrize("archive", CLUSTERS)
+def test_a_released_cluster_opens_without_a_node_that_is_gone(archive, tmp_path):
+    contents = unpack(archive, tmp_path)
+    with Deployment(tmp_path, contents.nodes, contents.settings_in(tmp_path) | IMPATIENT | UNBALANCED) as deployment:
+        gone = deployment.nodes.pop()
+        for node in deployment.nodes:
+            if contents.killed:
+                set_boot_id(node.data_dir, this_boot_id())
+            node.launch()
+        for node in deployment.nodes:
+            node.wait_ready()
+
+        first = deployment.nodes[0]
+        status = first.cluster_status()
+        assert (status["feature_level"], status["feature_level_held_by"]) == (str(FLOOR_LEVEL), str(gone.number))
+
+        # In some fixtures the missing node has stopped last, and so was the only replica in sync.
+        until(lambda: first.cluster_status()["fenced"] == str(gone.number), "the missing node is fenced", LIMIT_S, 0.2)
+        deployment.command("cluster", "remove", str(gone.number), "--force", "--yes")
+        deployment.wait_in_sync()
+
+        accept_gaps(deployment, contents)
+        check_metadata(deployment, contents)
+        check_records(deployment, contents)
+        check_groups(deployment, contents)
+        check_retained(deployment, contents)
+        check_tiered(deployment, contents)
+        check_transactions(deployment, contents)
+        check_delayed(deployment, contents)
+        devices = resume_sessions(deployment, contents)
+        resume_shares(deployment, contents)
+        publish_to_sessions(deployment, contents, devices)
+        until(lambda: first.cluster_status()["feature_level"] == str(LATEST_LEVEL), "the latest level", LIMIT_S, 0.2)
+
+
+def accept_gaps(deployment, contents):
+    """A partition continues after a gap if only the missing node could have proven that no record is lost."""
+    for name, topic in contents.topics.items():
+        found = deployment.watermarks(name, contents.partitions[name])
+        for expected, (_, end) in zip(topic["watermarks"], found, strict=True):
+            if end < GAP_MIN:
+                continue
+            # An empty partition also starts behind the gap.
+            if expected[0] == expected[1]:
+                expected[0] = end
+            expected[1] = end
 
 
 def with_default_counts(settings):
