@@ -84,12 +84,11 @@ pub use partition::spec::{
 pub use partition::subscribers::{Progress, Subscription};
 pub use partition::transactions::OpenAtEnd;
 pub use partition::{
-    Export, Highest, Hits, Lookup, Partition, Remnant, SegmentCopy, Sought, TimeFound,
-    find_in_batch,
+    Export, Highest, Partition, Remnant, SegmentCopy, Sought, TimeFound, find_in_batch,
 };
 pub use producer_state::aborted::AbortedTransaction;
-pub use segment::exported::{SegmentDictionary, SegmentIndex};
-pub use segment::labels::{Indexer, Label, Labeller, Labels};
+pub use segment::exported::SegmentIndex;
+pub use segment::labels::{Indexer, Labels};
 pub use select::{BatchSource, DictionarySource, LabelFilters, SegmentView, Selector};
 
 /// The name of the header that holds a QoS 2 record's identity. The value is [`Qos2Id::to_header`].

@@ -31,7 +31,7 @@ pub use manifest::{
 pub use marker::{Marker, MarkerError};
 pub use metrics::TierMetrics;
 pub use pack::{PackCheck, PackError, PackSegment, read_entries, verify_pack, write_pack};
-pub use read::{Failure, Hits, Lookup, Reader, Tiered, TimeSearch};
+pub use read::{Failure, Reader, Tiered, TimeSearch};
 pub use recover::{Recovered, recover_partition};
 pub use store::{
     DirectoryStore, Object, Page, PrefixedStore, S3Dialect, S3Keys, S3Options, S3Store, Store,

@@ -250,12 +250,6 @@ impl Log {
         self.inner.tools.producer_expiry.set(expiry_ms);
     }
 
-    /// Lets the log append changed synced points to the checkpoint, instead of rewriting the points
-    /// of all partitions. Releases up to 0.3.0 cannot read such a checkpoint.
-    pub fn allow_checkpoint_updates(&self) {
-        self.inner.checkpoint.allow_updates();
-    }
-
     /// Lets the log write the time of a segment's last write into recovery points, so that
     /// [`Partition::last_write_ms`] survives a restart.
     pub fn allow_dated_points(&self) {

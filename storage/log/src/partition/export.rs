@@ -28,7 +28,7 @@ pub struct Export {
     pub info: SegmentInfo,
     /// The encoded [`SegmentIndex`].
     pub index_bytes: Bytes,
-    /// The encoded [`crate::SegmentDictionary`], if the segment has one.
+    /// The encoded label dictionary, if the segment has one.
     pub dictionary: Option<Bytes>,
     index: Arc<SegmentIndex>,
     partition: Partition,
@@ -145,9 +145,7 @@ fn read_index(
     let exported = || {
         let mut contents = index_file::decode(&file, 1, i64::MAX).ok()?;
         contents.index.aborted.merge(spanning);
-        // A cluster of any feature level may restore a pack. Below level 4, a node treats a
-        // seekable dictionary as corrupt and scans instead, but rejects this header value and a
-        // larger dictionary.
+        // A pack's index has one header value for both formats of the dictionary.
         if contents.header.labelled == Labelled::Seekable {
             contents.header.labelled = Labelled::Yes;
         }

@@ -13,7 +13,6 @@ mod estimate;
 mod export;
 mod import;
 pub(crate) mod key_watch;
-mod matching;
 pub(crate) mod moved;
 mod page_cache;
 mod producer_snapshot;
@@ -68,7 +67,6 @@ use crate::{
 };
 pub use copy::SegmentCopy;
 pub use export::Export;
-pub use matching::{Hits, Lookup};
 pub use remnant::Remnant;
 pub use time::{Highest, Sought, TimeFound, find_in_batch};
 
@@ -243,40 +241,6 @@ impl Partition {
     /// [`ReadError`]. A corrupt range does not prevent reads of other ranges.
     pub async fn read(&self, read: Read) -> Result<Chunk, ReadError> {
         reader::read(&self.inner.shared, &self.inner.tools, read).await
-    }
-
-    /// Looks up the batches that may have a label that `matches` (see [`crate::Log::set_labels`]),
-    /// in the sealed segment that holds `from`. Returns hits only if there are few. Uses only
-    /// dictionaries of the first format, whereas the [`crate::Selector`] serves every segment.
-    ///
-    /// # Errors
-    /// [`ReadError::OutOfRange`], [`ReadError::Removed`].
-    pub async fn matching(
-        &self,
-        from: Offset,
-        matches: impl FnMut(&[u8]) -> bool + Send + 'static,
-    ) -> Result<Lookup, ReadError> {
-        matching::matching(&self.inner.shared, &self.inner.tools, from, matches).await
-    }
-
-    /// Like [`Partition::read`], but reads only the batches of `hits` with records at or above
-    /// `from`: at least one batch, and up to `bytes_max` bytes. Each batch is a separate run. No
-    /// record between the batches, or up to [`Chunk::next`], has a matching label.
-    ///
-    /// # Errors
-    /// As [`Partition::read`]; [`ReadError::NotHeld`] if the segment has been compacted since the
-    /// lookup.
-    pub fn read_hits<'a>(
-        &'a self,
-        hits: &'a Hits,
-        from: Offset,
-        bytes_max: usize,
-    ) -> BoxFuture<'a, Result<Chunk, ReadError>> {
-        Box::pin(async move {
-            let shared = &self.inner.shared;
-            let tools = &self.inner.tools;
-            matching::read_hits(shared, tools, hits, from, bytes_max).await
-        })
     }
 
     /// Wakes `notify` (`notify_one`) whenever the committed end, the stable end or the log start

@@ -1,12 +1,11 @@
-//! The index and the dictionary of a segment that is stored outside the log. Sans-I/O.
+//! The index of a segment that is stored outside the log. Sans-I/O.
 //!
-//! [`crate::Partition::export`] produces both in encoded form. The index has the format of an index
+//! [`crate::Partition::export`] produces it in encoded form. The index has the format of an index
 //! file, without dictionary and parity, and lists every aborted transaction that overlaps the
 //! segment.
 
 use std::ops::Range;
 
-use bytes::Bytes;
 use mainstem_record::{LeaderEpoch, Offset, SegmentId, TimestampMs};
 use twox_hash::XxHash3_128;
 
@@ -16,7 +15,7 @@ use crate::{
     producer_state::aborted::retain_in,
     segment::{
         index::Index,
-        index_file::{self, Dictionary, Header},
+        index_file::{self, Header},
     },
 };
 
@@ -27,10 +26,6 @@ pub struct SegmentIndex {
     index: Index,
     chunks: Vec<u128>,
 }
-
-/// The label dictionary of an exported segment.
-#[derive(Debug)]
-pub struct SegmentDictionary(Dictionary);
 
 // === impl SegmentIndex ===
 
@@ -127,21 +122,5 @@ impl SegmentIndex {
     pub fn add_aborted(&self, chunk: &mut Chunk, from: Offset) {
         chunk.aborted = self.index.aborted.overlapping(from, chunk.next).collect();
         retain_in(&mut chunk.aborted, &chunk.batches);
-    }
-}
-
-// === impl SegmentDictionary ===
-
-impl SegmentDictionary {
-    /// Opens an encoded dictionary. Returns `None` if the bytes are corrupt.
-    pub fn parse(bytes: Bytes) -> Option<Self> {
-        Dictionary::open(bytes).map(Self)
-    }
-
-    /// Returns the ascending positions of the batches that may have a label that `matches`. Returns
-    /// `None` if so many match that the whole segment should be read, and for a seekable
-    /// dictionary, which lists no batches.
-    pub fn find(&self, matches: impl FnMut(&[u8]) -> bool) -> Option<Vec<u32>> {
-        self.0.find_few(matches)
     }
 }

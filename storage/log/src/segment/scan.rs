@@ -148,11 +148,6 @@ impl<'a> BatchReader<'a> {
         }
     }
 
-    /// Sets the minimum size of later reads.
-    pub(crate) fn set_read_bytes(&mut self, read_bytes: usize) {
-        self.read_bytes = read_bytes;
-    }
-
     /// Returns `len` bytes at `position`, or `None` if the readable data ends earlier.
     fn bytes(&mut self, position: u64, len: usize) -> io::Result<Option<&[u8]>> {
         let end = position.saturating_add(len as u64);

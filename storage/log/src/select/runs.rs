@@ -64,7 +64,7 @@ impl Selector {
     /// dictionary. Returns none while the segments' runs take less than half of the budget. Beyond
     /// the budget, each reader would build runs again.
     pub fn crowding_segments(&self, partitions: &[Partition]) -> Vec<(PartitionId, SegmentId)> {
-        if !self.labels().is_some_and(|labels| labels.allows_seekable()) {
+        if self.labels().is_none() {
             return Vec::new();
         }
         let active = partitions.iter().filter_map(|partition| {

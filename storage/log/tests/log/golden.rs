@@ -7,15 +7,16 @@ use std::{
     collections::BTreeMap,
     fs,
     io::IoSlice,
+    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use mainstem_env::{Env, Fs, MemFs, OpenMode, SeededRandom};
 use mainstem_log::{
-    Ack, Append, Flush, Label, Labeller, Labels, Log, LogOptions, OpenOptions, PartitionSpec,
-    QOS2_HEADER, Qos2Id, SegmentSpec,
-    verify::{Finding, verify},
+    Ack, Append, Flush, Indexer, Labels, Log, LogOptions, OpenOptions, PartitionSpec, QOS2_HEADER,
+    Qos2Id, SegmentSpec,
+    verify::{Finding, dump, verify},
 };
 use mainstem_record::{BatchHeader, Codec, Offset, PartitionId, RecordView, TimestampMs};
 
@@ -25,6 +26,7 @@ use crate::{
         append, batch_of, encoded, inline_env, options, partition_id, run, segment_spec, spec,
         values,
     },
+    verify::everything,
 };
 
 /// The label of a record is its value.
@@ -32,15 +34,18 @@ use crate::{
 struct ByValue;
 
 impl Labels for ByValue {
-    fn labeller(&self, _: PartitionId) -> Option<Box<dyn Labeller>> {
+    fn indexer(&self, _: PartitionId) -> Option<Box<dyn Indexer>> {
         Some(Box::new(Self))
     }
 }
 
-impl Labeller for ByValue {
-    fn label(&mut self, _: &BatchHeader, record: &RecordView<'_>, out: &mut Vec<u8>) -> Label {
-        out.extend_from_slice(record.value.unwrap_or_default());
-        Label::Known
+impl Indexer for ByValue {
+    fn labels(&mut self, _: &BatchHeader, record: &RecordView<'_>, add: &mut dyn FnMut(&[u8])) {
+        add(record.value.unwrap_or_default());
+    }
+
+    fn fingerprint(&self, _: Range<Offset>) -> u64 {
+        0
     }
 }
 
@@ -121,7 +126,6 @@ fn qos2_record() -> Append {
 /// Writes every kind of file.
 async fn write(fs: &Arc<dyn Fs>) {
     let log = open(fs).await;
-    log.set_labels(Arc::new(ByValue));
     let partition = log
         .open_partition(spec(Flush::Always), OpenOptions::default())
         .await
@@ -149,7 +153,6 @@ async fn write(fs: &Arc<dyn Fs>) {
     partition.seal_begin().await.unwrap();
     partition.seal_commit(next_segment()).await.unwrap();
     partition.keep_parity(true);
-    assert_eq!(log.make_dictionaries().await, 1);
     assert_eq!(log.make_parities().await, 1);
     assert_eq!(log.scrub().await, 0);
     let tail = batch(&VALUES[7..], 60, Some((77, 2, 2)), Codec::None);
@@ -184,7 +187,7 @@ fn files_of(fs: &dyn Fs, dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 /// Those of [`write`].
 fn golden_files() -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = files_of(&mainstem_env::RealFs, &golden_dir());
-    files.retain(|path, _| !path.starts_with("journal"));
+    files.retain(|path, _| !path.starts_with("journal") && path != Path::new(OLD_INDEX));
     files
 }
 
@@ -241,9 +244,6 @@ fn golden_files_are_read() {
             .await
             .unwrap();
         assert_eq!(values(&partition).await, VALUES);
-        let is_packed = |label: &[u8]| label == b"packed";
-        let hits = partition.matching(Offset(0), is_packed).await.unwrap();
-        assert_eq!(hits.hits().map(|hits| hits.len()), Some(1));
         // What was remembered still is.
         let again = partition
             .append(qos2_record())
@@ -254,6 +254,52 @@ fn golden_files_are_read() {
         assert_eq!(partition.ends().log_end, Offset(VALUES.len() as i64));
         assert!(again.duplicate);
         assert_eq!(partition.producers().len(), 1);
+    });
+}
+
+/// The index file of the sealed segment, with a dictionary of the first format (tag 8).
+const OLD_INDEX: &str = "first-dictionary.idx";
+
+/// Verifies the log, and counts the labels that a dump lists.
+fn count_labels(fs: &dyn Fs) -> usize {
+    let mut none = |finding: &Finding| panic!("{finding}");
+    verify(fs, Path::new("/log"), &mut none).unwrap();
+
+    let mut labels = 0;
+    let options = everything(Some(partition_id(0)));
+    let dumped = dump(fs, Path::new("/log"), &options, &mut |item| {
+        labels += usize::from(item.kind == "label");
+        Ok(())
+    });
+    dumped.unwrap();
+    labels
+}
+
+#[test]
+fn dictionary_of_the_first_format_is_read_and_replaced() {
+    run(async {
+        let fs: Arc<dyn Fs> = Arc::new(MemFs::new());
+        for (path, mut bytes) in golden_files() {
+            if path.extension().is_some_and(|extension| extension == "idx") {
+                bytes = fs::read(golden_dir().join(OLD_INDEX)).unwrap();
+            }
+            make_file(&*fs, &Path::new("/log").join(path), &bytes);
+        }
+        // The unlabelled postings count too.
+        assert_eq!(count_labels(&*fs), 5 + 1);
+
+        let log = open(&fs).await;
+        log.set_labels(Arc::new(ByValue));
+        let partition = log
+            .open_partition(sealed_spec(), OpenOptions::default())
+            .await
+            .unwrap();
+        assert_eq!(values(&partition).await, VALUES);
+        assert_eq!(log.make_dictionaries().await, 1);
+        assert_eq!(log.make_dictionaries().await, 0);
+
+        log.close().await.unwrap();
+        assert_eq!(count_labels(&*fs), 5 + 1);
     });
 }
 

@@ -21,7 +21,6 @@ mod isolation;
 mod journal;
 mod journal_space;
 mod kept;
-mod labels;
 mod lifecycle;
 mod lost;
 mod many_partitions;

@@ -329,8 +329,8 @@ fn appends_do_not_pass_the_limit_between_two_looks() {
             }
         }
         assert!(refused > 0);
-        // One each, and the checkpoint.
-        let more = 2 * batch.len() as u64 + 1000;
+        // One each, and a block of the checkpoint.
+        let more = 2 * batch.len() as u64 + 4096;
         assert!(free() + more >= limit, "{} below the limit", limit - free());
         assert!(free() < limit + ROOM / 10, "{} left", free() - limit);
     });

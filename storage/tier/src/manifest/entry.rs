@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use bytes::{BufMut, Bytes};
-use mainstem_log::{SegmentDictionary, SegmentIndex};
+use bytes::BufMut;
+use mainstem_log::SegmentIndex;
 use mainstem_record::{LeaderEpoch, Offset, SegmentId, TimestampMs};
 
 use crate::{
@@ -108,13 +108,6 @@ impl Entry {
         };
         let index = SegmentIndex::parse(bytes).filter(is_ours);
         index.ok_or(self.corrupt("index"))
-    }
-
-    /// Checks and parses the bytes of [`Entry::dictionary_range`].
-    pub fn parse_dictionary(&self, bytes: Bytes) -> Result<SegmentDictionary, Flaw> {
-        let checked = Some(bytes).filter(|bytes| Part::of(bytes) == self.dictionary);
-        let dictionary = checked.and_then(SegmentDictionary::parse);
-        dictionary.ok_or(self.corrupt("dictionary"))
     }
 
     pub(crate) fn corrupt(&self, part: &'static str) -> Flaw {

@@ -63,32 +63,6 @@ pub struct Failure {
     pub end: Offset,
 }
 
-/// The result of a look-up in the dictionary of a tiered segment.
-#[derive(Clone, Debug)]
-pub enum Lookup {
-    /// Only these batches must be read, up to [`Hits::end`].
-    Hits(Hits),
-    /// All records up to this offset must be read.
-    All(Offset),
-}
-
-/// The matching batches of one tiered segment.
-#[derive(Clone, Debug)]
-pub struct Hits {
-    entry: Arc<Entry>,
-    /// The byte positions of the batches, in ascending order.
-    positions: Arc<[u32]>,
-}
-
-// === impl Hits ===
-
-impl Hits {
-    /// The offset after the segment.
-    pub fn end(&self) -> Offset {
-        self.entry.end
-    }
-}
-
 // === impl Reader ===
 
 impl Reader {
@@ -192,66 +166,6 @@ impl Reader {
     /// Returns the segment that holds `from`, or else the next segment. Reads no pack.
     pub async fn entry_at(&self, of: &Tiered, from: Offset) -> Result<Option<Entry>, Failure> {
         self.manifest(of, from).await?.at(from, self).await
-    }
-
-    /// Looks up labels in the dictionary of the segment that holds `from`, or else of the next
-    /// segment. Only dictionaries of the first format are used. See [`Reader::read_dictionary`] for
-    /// seekable ones.
-    pub async fn matching(
-        &self,
-        of: &Tiered,
-        from: Offset,
-        matches: impl FnMut(&[u8]) -> bool + Send + 'static,
-    ) -> Result<Lookup, Failure> {
-        let manifest = self.manifest(of, from).await?;
-        let Some(entry) = manifest.at(from, self).await? else {
-            return Ok(Lookup::All(of.end));
-        };
-        let Some(range) = entry.dictionary_range() else {
-            return Ok(Lookup::All(entry.end));
-        };
-
-        let parse = move |bytes: Bytes| {
-            let size = bytes.len();
-            Some((entry.parse_dictionary(bytes).ok()?, size))
-        };
-        let dictionary = match self.cache.parsed(entry.pack, range, parse).await {
-            Ok(dictionary) => dictionary,
-            Err(Fault::Corrupt) => {
-                tracing::warn!(key = %entry.pack, "label dictionary in the store is corrupt");
-                return Ok(Lookup::All(entry.end));
-            }
-            Err(fault) => return Err(failure(&entry, fault)),
-        };
-
-        let find = move || dictionary.find(matches);
-        let found = self.env.blocking("tier-dictionary", find).await;
-        Ok(match found.flatten() {
-            Some(positions) => Lookup::Hits(Hits {
-                entry: Arc::new(entry),
-                positions: positions.into(),
-            }),
-            None => Lookup::All(entry.end),
-        })
-    }
-
-    /// Reads the batches of `hits` that have records from `from` on, with the aborted transactions.
-    /// Returns at least one batch, unless the chunk leads to [`Hits::end`]. Downloads only the
-    /// chunks that hold those batches.
-    pub fn read_hits<'a>(
-        &'a self,
-        hits: &'a Hits,
-        from: Offset,
-        bytes_max: usize,
-    ) -> BoxFuture<'a, Result<Chunk, Failure>> {
-        Box::pin(async move {
-            if hits.positions.is_empty() {
-                return Ok(Chunk::empty(hits.end()));
-            }
-            let segment = self.segment(&hits.entry).await?;
-            let mut cursor = Cursor::new(&self.cache, &segment, Pace::SINGLE);
-            cursor.read_hits(&hits.positions, from, bytes_max).await
-        })
     }
 
     /// Returns `offset`, or the base of the next segment if `offset` lies in a gap, together with

@@ -14,8 +14,6 @@ use crate::cache::{Cache, Chunked, Digests, Fault};
 
 /// The maximum size of one read, regardless of the request. A single batch may be larger.
 const READ_BYTES_MAX: usize = 16 << 20;
-/// The number of chunks with later hits that are requested along with the current chunk.
-const HIT_CHUNKS_AHEAD: usize = 2;
 
 /// A segment whose index is loaded.
 #[derive(Clone)]
@@ -116,63 +114,6 @@ impl<'a> Cursor<'a> {
 
         index.add_aborted(&mut chunk, read.from);
         Ok(chunk)
-    }
-
-    /// Like [`mainstem_log::Partition::read_hits`], for the batches at `positions`.
-    pub(super) async fn read_hits(
-        &mut self,
-        positions: &[u32],
-        from: Offset,
-        bytes_max: usize,
-    ) -> Result<Chunk, Failure> {
-        let index = &self.segment.index;
-        let (start, _) = index.by_offset(from);
-        let passed = positions.partition_point(|position| u64::from(*position) < start);
-        let mut left = positions.get(passed..).unwrap_or_default();
-        self.request_hits(left);
-
-        let mut chunk = Chunk::empty(from);
-        while let Some((position, later)) = left.split_first() {
-            let position = u64::from(*position);
-            let header = match chunk.bytes {
-                0 => Some(self.header(position).await?),
-                _ => self.header_at_hand(position).await.filter(|header| {
-                    let size = header.size_bytes();
-                    chunk.bytes + size <= bytes_max && self.has(position, size)
-                }),
-            };
-            let Some(header) = header else { break };
-
-            if header.last_offset() >= from {
-                match self.batch(position, &header).await {
-                    Ok(batch) => push(&mut chunk, &batch, header.next_offset()),
-                    Err(_) if chunk.bytes > 0 => break,
-                    Err(failure) => return Err(failure),
-                }
-            }
-            left = later;
-        }
-
-        if left.is_empty() {
-            chunk.next = index.offsets().end;
-        }
-        index.add_aborted(&mut chunk, from);
-        Ok(chunk)
-    }
-
-    /// Starts the downloads of the first few chunks that hold `positions`.
-    fn request_hits(&self, mut positions: &[u32]) {
-        for _ in 0..=HIT_CHUNKS_AHEAD {
-            let Some(first) = positions.first() else {
-                return;
-            };
-            let number = chunk_of(u64::from(*first));
-            let chunked = &self.segment.chunked;
-            self.cache.read_ahead(chunked, number..number + 1, 1);
-            let same =
-                positions.partition_point(|position| chunk_of(u64::from(*position)) == number);
-            positions = positions.get(same..).unwrap_or_default();
-        }
     }
 
     /// Returns the position and the header of the first batch for a reader that starts at `from`.

@@ -2,14 +2,17 @@
 //! starts on it and does all that a log does.
 
 use std::{
+    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use bytes::Bytes;
+use mainstem_env::BoxFuture;
 use mainstem_log::{
-    Ack, Append, Commit, CompactOptions, Flush, Label, Labeller, Labels, Log, LogOptions, Lookup,
-    OpenOptions, Partition, PartitionSettings, PartitionSpec, Read, Role, SegmentSpec,
+    Ack, Append, BatchSource, Chunk, Commit, CompactOptions, Flush, Indexer, LabelFilters, Labels,
+    Log, LogOptions, OpenOptions, Partition, PartitionSettings, PartitionSpec, Read, ReadError,
+    Role, SegmentSpec,
     verify::{DumpOptions, Finding, Severity, dump, verify},
 };
 use mainstem_record::{
@@ -26,26 +29,39 @@ use crate::Trace;
 const UNPACKED_BYTES_MAX: usize = 1 << 20;
 const READ_BYTES_MAX: usize = 64 << 10;
 /// The label of a record that few batches have.
-const RARE_LABEL: &[u8] = b"292";
+const RARE_LABEL: &str = "292";
 
-/// The label of a record is the length of its value; in batches of the MQTT adapter it is uncertain.
+/// The label of a record is the length of its value.
 #[derive(Debug)]
 struct ByLength;
 
 impl Labels for ByLength {
-    fn labeller(&self, _: PartitionId) -> Option<Box<dyn Labeller>> {
+    fn indexer(&self, _: PartitionId) -> Option<Box<dyn Indexer>> {
         Some(Box::new(Self))
     }
 }
 
-impl Labeller for ByLength {
-    fn label(&mut self, batch: &BatchHeader, record: &RecordView<'_>, out: &mut Vec<u8>) -> Label {
-        if batch.attributes.is_mqtt() {
-            return Label::Uncertain;
-        }
+impl Indexer for ByLength {
+    fn labels(&mut self, _: &BatchHeader, record: &RecordView<'_>, add: &mut dyn FnMut(&[u8])) {
         let length = record.value.map_or(0, <[u8]>::len);
-        out.extend_from_slice(length.to_string().as_bytes());
-        Label::Known
+        add(length.to_string().as_bytes());
+    }
+
+    fn fingerprint(&self, _: Range<Offset>) -> u64 {
+        0
+    }
+}
+
+/// The plain reads of a partition.
+struct Plain<'a>(&'a Partition);
+
+impl BatchSource for Plain<'_> {
+    fn read(&self, read: Read) -> BoxFuture<'_, Result<Chunk, ReadError>> {
+        Box::pin(self.0.read(read))
+    }
+
+    fn hides_aborted(&self) -> bool {
+        false
     }
 }
 
@@ -237,7 +253,7 @@ pub(super) async fn use_it(
     }
     trace.note_size("parities", log.make_parities().await);
     trace.note_size("dictionaries", log.make_dictionaries().await);
-    look_up(&partition, trace).await;
+    look_up(&log, &partition, trace).await;
     trace.note_size("scrub", log.scrub().await);
     compact(&partition, trace).await;
     let closed = log.close().await;
@@ -315,40 +331,35 @@ async fn read_committed(partition: &Partition, trace: &mut Trace) {
 }
 
 /// Reads what the dictionaries lead to.
-async fn look_up(partition: &Partition, trace: &mut Trace) {
-    let mut from = partition.ends().log_start;
+async fn look_up(log: &Log, partition: &Partition, trace: &mut Trace) {
+    let filters = LabelFilters::new([RARE_LABEL]);
+    let source = Plain(partition);
+    let ends = partition.ends();
+    let mut from = ends.log_start;
     let mut count = 0;
-    loop {
-        let found = partition.matching(from, |label| label == RARE_LABEL).await;
-        let hits = match found {
-            Ok(Lookup::Hits(hits)) => hits,
-            Ok(Lookup::All(end)) => {
-                trace.note_kind("all", &(end > from));
-                break;
-            }
+    while from < ends.committed_end
+        && let Some(view) = partition.segment_view(from)
+    {
+        let read = Read {
+            from,
+            bytes_max: READ_BYTES_MAX,
+            at_least_one_batch: true,
+            end: ends.committed_end,
+        };
+        let selecting = log.selector().read_matching(&view, &source, &filters, read);
+        let chunk = match selecting.await {
+            Ok(chunk) => chunk,
             Err(error) => {
                 trace.note_kind("matching", &error);
                 break;
             }
         };
-        assert!(hits.end() > from, "a look-up from {from} leads nowhere");
-        while from < hits.end() {
-            let chunk = match partition.read_hits(&hits, from, READ_BYTES_MAX).await {
-                Ok(chunk) => chunk,
-                Err(error) => {
-                    trace.note_kind("hits", &error);
-                    return;
-                }
-            };
-            assert!(
-                chunk.next > from,
-                "hits from {from} lead nowhere: {chunk:?}"
-            );
-            for run in chunk.batches {
-                count += Batches::new(run).filter(Result::is_ok).count();
-            }
-            from = chunk.next;
+
+        assert!(chunk.next > from, "a look-up from {from} leads nowhere");
+        for run in chunk.batches {
+            count += Batches::new(run).filter(Result::is_ok).count();
         }
+        from = chunk.next;
     }
     trace.note_size("looked up", count);
 }

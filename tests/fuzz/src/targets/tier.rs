@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mainstem_log::{Chunk, SegmentDictionary, SegmentHasher, SegmentIndex};
+use mainstem_log::{Chunk, SegmentHasher, SegmentIndex};
 use mainstem_record::{
     LeaderEpoch, Offset, PartitionId, PartitionIndex, SegmentId, TimestampMs, TopicId,
 };
@@ -28,9 +28,6 @@ const INDEX: &[u8] = include_bytes!(
 const BATCHES: &[u8] = include_bytes!(
     "../../../../storage/log/tests/golden/partitions/00000000-0000-0000-0000-000000000abc/0/00000000000000000000-00000000-0000-0000-0000-0000000003e8.log"
 );
-
-/// One batch, one label `a` in it, and room for the checksum.
-const DICTIONARY: &[u8] = b"\x09\0\0\0\x01\0\0\0\0\0\x01a\x01\0\0\0\0\0";
 
 const fn target(
     name: &'static str,
@@ -224,15 +221,10 @@ fn pack(input: &[u8], trace: &mut Trace) {
 }
 
 fn indexes() -> Vec<Vec<u8>> {
-    vec![INDEX.to_vec(), repaired(DICTIONARY.to_vec())]
+    vec![INDEX.to_vec()]
 }
 
-/// An input is tried as both an index and a dictionary.
 fn index(input: &[u8], trace: &mut Trace) {
-    if let Some(dictionary) = SegmentDictionary::parse(Bytes::copy_from_slice(input)) {
-        let found = dictionary.find(|_| true);
-        trace.note_kind("hits", &found.map(|positions| positions.is_empty()));
-    }
     let Some(index) = SegmentIndex::parse(input) else {
         return trace.note("no index");
     };

@@ -11,7 +11,7 @@ use mainstem_record::{PartitionId, SegmentId};
 
 use super::{
     SEALED_BYTES_PER_SECOND,
-    labelling::{Format, Labelling, Progress},
+    labelling::{Labelling, Progress},
     pause,
 };
 use crate::{
@@ -29,9 +29,8 @@ use crate::{
 const REWRITTEN_WEIGHT: u64 = 16;
 
 impl Log {
-    /// Builds a dictionary for each sealed segment that should have one and has none in the newest
-    /// allowed format. Returns the number built. The log does this by itself after
-    /// [`Log::set_labels`].
+    /// Builds a dictionary for each sealed segment that should have one and has no seekable one.
+    /// Returns the number built. The log does this by itself after [`Log::set_labels`].
     pub async fn make_dictionaries(&self) -> usize {
         self.make_dictionaries_in(&self.partitions(), &mut BTreeSet::new())
             .await
@@ -48,23 +47,18 @@ impl Log {
             return 0;
         };
 
-        let allows_seekable = labels.allows_seekable();
         let mut due = Vec::new();
-        let mut unindexed = 0;
         for partition in partitions {
-            // Readers have no use for a dictionary of the first format.
-            let lacking = unlabelled(partition, true).len();
-            if lacking > 0 && Format::of(&**labels, partition.id()).is_some() {
-                unindexed += lacking;
+            let segments = unlabelled(partition);
+            if !segments.is_empty() && labels.indexer(partition.id()).is_some() {
                 lacking_ids.insert(partition.id());
-                let segments = unlabelled(partition, allows_seekable);
                 let of_partition = |segment| (partition.clone(), Arc::downgrade(&segment));
                 due.extend(segments.into_iter().map(of_partition));
             }
         }
 
         let gauge = &self.tools().metrics.labels.unindexed_segments;
-        gauge.set(unindexed as i64);
+        gauge.set(due.len() as i64);
 
         let mut made = 0;
         for (partition, segment) in due {
@@ -76,7 +70,7 @@ impl Log {
                 && make(&partition, segment, &**labels, rate).await
             {
                 made += 1;
-                gauge.set((gauge.get() - i64::from(allows_seekable)).max(0));
+                gauge.set((gauge.get() - 1).max(0));
             }
         }
 
@@ -96,19 +90,15 @@ impl Log {
 }
 
 /// The sealed segments of a partition that lack a dictionary.
-fn unlabelled(partition: &Partition, allows_seekable: bool) -> Vec<Arc<Segment>> {
-    let lacks =
-        |segment: &&Arc<Segment>| lacks_dictionary(segment, partition.tools(), allows_seekable);
+fn unlabelled(partition: &Partition) -> Vec<Arc<Segment>> {
+    let lacks = |segment: &&Arc<Segment>| lacks_dictionary(segment, partition.tools());
     let chain = partition.shared().chain.read();
     chain.iter().filter(lacks).cloned().collect()
 }
 
-fn lacks_dictionary(segment: &Segment, tools: &Tools, allows_seekable: bool) -> bool {
-    let is_missing = match segment.labelled() {
-        Labelled::NotYet => true,
-        Labelled::Yes | Labelled::Never => allows_seekable,
-        Labelled::Seekable => false,
-    };
+fn lacks_dictionary(segment: &Segment, tools: &Tools) -> bool {
+    // Readers have no use for a dictionary of the first format.
+    let is_missing = segment.labelled() != Labelled::Seekable;
     let state = segment.state.read();
     let is_here = state.end.is_some() && segment.held && !segment.is_dropped();
     let weight = segment.rule.compacted_from.map_or(1, |_| REWRITTEN_WEIGHT);
@@ -124,22 +114,19 @@ async fn make(
     bytes_per_second: Option<u64>,
 ) -> bool {
     let tools = partition.tools();
-    let Some(format) = Format::of(labels, partition.id()) else {
+    let Some(indexer) = labels.indexer(partition.id()) else {
         return false;
     };
 
-    let is_seekable = matches!(format, Format::Seekable(_));
-    let mut labelling = Labelling::new(tools, segment.clone(), format);
+    let mut labelling = Labelling::new(tools, segment.clone(), indexer);
     // An export may build the dictionary meanwhile.
-    while lacks_dictionary(&segment, tools, is_seekable)
-        && !segment.is_unlabellable.load(Ordering::Acquire)
-    {
+    while lacks_dictionary(&segment, tools) && !segment.is_unlabellable.load(Ordering::Acquire) {
         let before = labelling.position;
         labelling = match tools.env.blocking("log-labels", || labelling.slice()).await {
             Some(Ok(Progress::More(labelling))) => labelling,
             Some(Ok(Progress::Corrupt)) => return give_up(&segment),
-            Some(Ok(Progress::Done(labelled, section))) => {
-                return store(partition, &segment, labelled, Arc::new(section)).await;
+            Some(Ok(Progress::Done(section))) => {
+                return store(partition, &segment, Arc::new(section)).await;
             }
             Some(Err(error)) => return failed(&error, &segment),
             None => return false,
@@ -174,22 +161,17 @@ fn failed(error: &io::Error, segment: &Segment) -> bool {
     false
 }
 
-/// Rewrites the index file with the result of labelling. Returns true if a dictionary was stored.
-async fn store(
-    partition: &Partition,
-    segment: &Arc<Segment>,
-    labelled: Labelled,
-    section: Arc<Option<Vec<u8>>>,
-) -> bool {
+/// Rewrites the index file with the dictionary `section`. Returns true on success.
+async fn store(partition: &Partition, segment: &Arc<Segment>, section: Arc<Vec<u8>>) -> bool {
     let env = &partition.tools().env;
     let write = || {
         let fs = env.fs.clone();
         let segment = segment.clone();
         let section = section.clone();
         env.blocking("log-labels", move || {
-            let change = |file: &[u8]| index_file::with_labels(file, labelled, section.as_deref());
+            let change = |file: &[u8]| index_file::with_dictionary(file, &section);
             segment.replace_index(&*fs, change)?;
-            segment.set_labelled(labelled);
+            segment.set_labelled(Labelled::Seekable);
             io::Result::Ok(())
         })
     };
@@ -202,7 +184,7 @@ async fn store(
     }
 
     match written {
-        Some(Ok(())) => section.is_some(),
+        Some(Ok(())) => true,
         Some(Err(error)) if is_unusable(&error) && !segment.is_dropped() => give_up(segment),
         Some(Err(error)) => failed(&error, segment),
         None => false,

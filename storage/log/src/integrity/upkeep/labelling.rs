@@ -2,14 +2,13 @@
 
 use std::{io, sync::Arc};
 
-use mainstem_record::{BatchHeader, Offset, PartitionId, records};
+use mainstem_record::{BatchHeader, Offset};
 
 use crate::{
     partition::Tools,
     segment::{
         Segment,
-        index_file::{Labelled, LabelsBuilder},
-        labels::{Indexer, Label, Labeller, Labels},
+        labels::Indexer,
         scan::{self, BatchReader},
     },
     select::{builder::RunBuilder, dictionary::DictionaryWriter},
@@ -23,25 +22,14 @@ const SLICE_DECODED_BYTES: usize = 16 << 20;
 /// cache.
 const WINDOW_BYTES: usize = 128 << 10;
 
-/// The owner's labels for one of the dictionary formats.
-pub(super) enum Format {
-    First(Box<dyn Labeller>),
-    Seekable(Box<dyn Indexer>),
-}
-
 /// A dictionary that is being built.
 pub(super) struct Labelling {
     tools: Tools,
     segment: Arc<Segment>,
-    output: Output,
+    runs: Runs,
     pub(super) position: u64,
     /// The offset after the batches below `position`.
     next: Offset,
-}
-
-enum Output {
-    First(Box<dyn Labeller>, LabelsBuilder),
-    Seekable(Runs),
 }
 
 /// The finished runs of a seekable dictionary, and the run that is being built.
@@ -56,46 +44,34 @@ struct Runs {
 /// The result of one slice.
 pub(super) enum Progress {
     More(Box<Labelling>),
-    /// The segment's new labelling state, and the encoded dictionary if there is one.
-    Done(Labelled, Option<Vec<u8>>),
+    /// The encoded dictionary. A full one covers only the start of the segment.
+    Done(Vec<u8>),
     /// A batch is corrupt. Readers of the batch will detect that too.
     Corrupt,
-}
-
-// === impl Format ===
-
-impl Format {
-    /// The newest format that may be written, or `None` if the partition has no labels.
-    pub(super) fn of(labels: &dyn Labels, partition: PartitionId) -> Option<Self> {
-        if labels.allows_seekable() {
-            labels.indexer(partition).map(Self::Seekable)
-        } else {
-            labels.labeller(partition).map(Self::First)
-        }
-    }
 }
 
 // === impl Labelling ===
 
 impl Labelling {
-    pub(super) fn new(tools: &Tools, segment: Arc<Segment>, format: Format) -> Box<Self> {
+    pub(super) fn new(
+        tools: &Tools,
+        segment: Arc<Segment>,
+        indexer: Box<dyn Indexer>,
+    ) -> Box<Self> {
         let decompressed_bytes_max = tools.options.decompressed_bytes_max;
         let end = segment.end().unwrap_or(segment.base);
-        let output = match format {
-            Format::First(labeller) => Output::First(labeller, LabelsBuilder::default()),
-            Format::Seekable(indexer) => Output::Seekable(Runs {
-                indexer,
-                builder: RunBuilder::new(segment.base..end, decompressed_bytes_max),
-                writer: DictionaryWriter::default(),
-                end,
-                decompressed_bytes_max,
-            }),
+        let runs = Runs {
+            indexer,
+            builder: RunBuilder::new(segment.base..end, decompressed_bytes_max),
+            writer: DictionaryWriter::default(),
+            end,
+            decompressed_bytes_max,
         };
         Box::new(Self {
             tools: tools.clone(),
             next: segment.base,
             segment,
-            output,
+            runs,
             position: 0,
         })
     }
@@ -114,16 +90,13 @@ impl Labelling {
         let limit = segment.state.read().bytes;
         // Postings are offsets, which a batch's checksum does not cover. In a compacted segment,
         // only the chunk digests protect the offsets.
-        let (file, window_bytes) = match (&self.output, segment.rule.compacted_from) {
-            (Output::Seekable(_), Some(_)) => {
-                let located = segment.locate_offset(&self.tools.files, segment.base)?;
-                (located.file, scan::WINDOW_BYTES)
-            }
-            _ => {
-                let fs = &self.tools.env.fs;
-                let file = fs.open(&segment.path, mainstem_env::OpenMode::Read)?;
-                (file, WINDOW_BYTES)
-            }
+        let (file, window_bytes) = if segment.rule.compacted_from.is_some() {
+            let located = segment.locate_offset(&self.tools.files, segment.base)?;
+            (located.file, scan::WINDOW_BYTES)
+        } else {
+            let fs = &self.tools.env.fs;
+            let file = fs.open(&segment.path, mainstem_env::OpenMode::Read)?;
+            (file, WINDOW_BYTES)
         };
 
         let mut reader = BatchReader::new(&*file, limit, window_bytes);
@@ -143,21 +116,12 @@ impl Labelling {
                 return Ok(Progress::Corrupt);
             };
 
-            let limit = self.tools.options.decompressed_bytes_max;
-            let has_room = match &mut self.output {
-                Output::First(labeller, builder) => {
-                    add_first(&mut **labeller, builder, self.position, batch, limit).is_some()
-                }
-                Output::Seekable(runs) => {
-                    decoded_bytes += runs.add(&header, batch);
-                    !runs.writer.is_full()
-                }
-            };
+            decoded_bytes += self.runs.add(&header, batch);
 
             let records = u64::try_from(header.record_count).unwrap_or(0);
             self.tools.metrics.labels.dictionary_records.inc_by(records);
-            if !has_room {
-                return Ok(self.output.finish(false));
+            if self.runs.writer.is_full() {
+                return Ok(Progress::Done(self.runs.finish()));
             }
 
             self.position += header.size_bytes() as u64;
@@ -167,60 +131,9 @@ impl Labelling {
         Ok(if self.position < limit {
             Progress::More(self)
         } else {
-            self.output.finish(true)
+            Progress::Done(self.runs.finish())
         })
     }
-}
-
-// === impl Output ===
-
-impl Output {
-    /// Finishes the dictionary. A seekable dictionary may cover only the start of the segment,
-    /// while a dictionary of the first format must be complete.
-    fn finish(self, is_complete: bool) -> Progress {
-        match self {
-            Self::First(_, builder) => {
-                if is_complete && let Some(section) = builder.finish() {
-                    Progress::Done(Labelled::Yes, Some(section))
-                } else {
-                    Progress::Done(Labelled::Never, None)
-                }
-            }
-            Self::Seekable(mut runs) => {
-                runs.end_run();
-                Progress::Done(Labelled::Seekable, Some(runs.writer.finish()))
-            }
-        }
-    }
-}
-
-/// Adds a batch to a dictionary of the first format. Returns `None` if the segment cannot have such
-/// a dictionary.
-fn add_first(
-    labeller: &mut dyn Labeller,
-    builder: &mut LabelsBuilder,
-    position: u64,
-    batch: &[u8],
-    decompressed_bytes_max: usize,
-) -> Option<()> {
-    builder.begin_batch();
-    let header = BatchHeader::parse(batch).ok()?;
-    if header.attributes.is_control() {
-        return Some(());
-    }
-    let position = u32::try_from(position).ok()?;
-    let Ok(records) = records(batch, decompressed_bytes_max) else {
-        // Readers get the batch unchanged, and count the batch as unreadable.
-        return builder.add(position, None).ok();
-    };
-    let mut label = Vec::new();
-    for record in records.iter() {
-        label.clear();
-        let is_known =
-            record.is_ok_and(|record| labeller.label(&header, &record, &mut label) == Label::Known);
-        builder.add(position, is_known.then_some(&label)).ok()?;
-    }
-    Some(())
 }
 
 // === impl Runs ===
@@ -238,6 +151,12 @@ impl Runs {
             }
             self.end_run();
         }
+    }
+
+    /// Ends the last run, and encodes the dictionary.
+    fn finish(mut self) -> Vec<u8> {
+        self.end_run();
+        self.writer.finish()
     }
 
     fn end_run(&mut self) {

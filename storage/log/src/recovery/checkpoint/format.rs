@@ -1,4 +1,5 @@
-//! The formats of the checkpoint file. Version 2 can take updates, and version 1 cannot.
+//! The formats of the checkpoint file. Version 2 can take updates. Version 1 cannot, and is written
+//! when the log closes.
 //!
 //! ```text
 //! version 1  "MSCP"  1 u32  entry*  crc32c u32

@@ -4,9 +4,9 @@
 //! Recovery truncates a torn tail only above the synced point. The file is written periodically,
 //! not at each sync: an older point is still true, since synced data stays synced.
 //!
-//! If the log's owner allows it, a periodic write appends only the points that have changed, so
-//! that its cost does not grow with the number of partitions. Losing such an **update** leaves an
-//! older point. Every write on which a deletion or a truncation relies replaces the whole file.
+//! A periodic write appends only the points that have changed, so that its cost does not grow with
+//! the number of partitions. Losing such an **update** leaves an older point. Every write on which
+//! a deletion or a truncation relies replaces the whole file.
 //!
 //! Before deleting a segment that the checkpoint or a journal may name, either a later segment has
 //! a file, or the checkpoint records that the node has **left** the segment. Otherwise `verify`
@@ -97,7 +97,6 @@ pub(crate) struct Checkpoint {
     /// True if a journal that was in use is missing, so that segments may lack records that no
     /// point covers.
     is_journal_lost: AtomicBool,
-    allows_updates: AtomicBool,
     writing: AtomicBool,
     /// The number of times that a segment was left. `left_written` is the count that the file
     /// reflects.
@@ -188,17 +187,11 @@ impl Checkpoint {
                 due: None,
                 has_removed: false,
             }),
-            allows_updates: AtomicBool::new(false),
             writing: AtomicBool::new(false),
             left: AtomicU64::new(0),
             left_written: AtomicU64::new(0),
             file: Mutex::default(),
         })
-    }
-
-    /// Lets later writes use the format that takes updates.
-    pub(crate) fn allow_updates(&self) {
-        self.allows_updates.store(true, Ordering::Release);
     }
 
     pub(crate) fn is_incomplete(&self) -> bool {
@@ -419,11 +412,11 @@ impl Checkpoint {
 
         let mut current = self.current.lock();
         current.changed.clear();
-        let (bytes, tail) = if self.allows_updates.load(Ordering::Acquire) && !file.is_closed {
+        let (bytes, tail) = if file.is_closed {
+            (encode(&current.contents), None)
+        } else {
             let (bytes, tail) = format::encode_for_updates(&current.contents);
             (bytes, Some(tail))
-        } else {
-            (encode(&current.contents), None)
         };
         drop(current);
 

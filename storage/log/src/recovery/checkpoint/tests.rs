@@ -29,7 +29,6 @@ fn with_updates(fs: &SimFs, partitions: i32) -> Checkpoint {
     fs.sync_dir(Path::new("/")).unwrap();
     let env = Env::real().with_fs(Arc::new(fs.clone()));
     let checkpoint = Checkpoint::load(env, PATH.into()).unwrap();
-    checkpoint.allow_updates();
     for index in 0..partitions {
         checkpoint.set(id(index), point(0));
     }

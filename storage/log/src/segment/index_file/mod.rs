@@ -15,7 +15,7 @@ use bytes::Bytes;
 use mainstem_env::File;
 use mainstem_record::{LeaderEpoch, Offset, SegmentId, fields::Fields};
 
-pub(crate) use labels::{Dictionary, LabelsBuilder, write_varint};
+pub(crate) use labels::{Dictionary, write_varint};
 
 use crate::{
     integrity::digest::{Digest, digest_of_chunks},
@@ -47,7 +47,7 @@ const TAG_ABORTED: u32 = 11;
 const TAG_SEEKABLE: u32 = 12;
 const TAG_LAST_WRITE: u32 = 13;
 
-/// Every section that is written, in the order of the tags.
+/// Every section that is read, in the order of the tags.
 #[cfg(test)]
 pub(crate) const TAGS: [u32; 12] = [
     TAG_HEADER,
@@ -64,7 +64,7 @@ pub(crate) const TAGS: [u32; 12] = [
     TAG_LAST_WRITE,
 ];
 
-/// The largest dictionary of the first format that is written, or read back.
+/// The largest dictionary that is exported, and the largest of the first format that is read.
 pub(crate) const LABELS_BYTES_MAX: usize = 64 << 20;
 
 const HEADER_BYTES: usize = 1 + 16 + 8 + 8 + 4 + 4 + 8 + 8 + 8 + 8 + 16 + 4;
@@ -278,35 +278,26 @@ fn section(out: &mut Vec<u8>, tag: u32, write: impl FnOnce(&mut Vec<u8>)) {
     }
 }
 
-/// Returns a copy of the file with a new labelling state and dictionary, replacing any earlier
-/// dictionary.
-pub(crate) fn with_labels(
-    file: &[u8],
-    labelled: Labelled,
-    labels: Option<&[u8]>,
-) -> Result<Vec<u8>, IndexFileError> {
-    let tag = match labelled {
-        Labelled::Seekable => TAG_SEEKABLE,
-        Labelled::NotYet | Labelled::Yes | Labelled::Never => TAG_LABELS,
-    };
-    with_section(file, tag, labels, Some(labelled))
+/// Returns a copy of the file with a seekable dictionary, which replaces any earlier dictionary.
+pub(crate) fn with_dictionary(file: &[u8], dictionary: &[u8]) -> Result<Vec<u8>, IndexFileError> {
+    with_section(file, TAG_SEEKABLE, dictionary, Some(Labelled::Seekable))
 }
 
 /// Returns a copy of the file with the segment's parity.
 pub(crate) fn with_parity(file: &[u8], parity: &[u8]) -> Result<Vec<u8>, IndexFileError> {
-    with_section(file, TAG_PARITY, Some(parity), None)
+    with_section(file, TAG_PARITY, parity, None)
 }
 
-/// Returns a copy of the file in which section `replaced` is `new`, or is absent for `None`. A
-/// given `labelled` replaces the header's value.
+/// Returns a copy of the file in which section `replaced` is `new`. A given `labelled` replaces
+/// the header's value.
 fn with_section(
     file: &[u8],
     replaced: u32,
-    new: Option<&[u8]>,
+    new: &[u8],
     labelled: Option<Labelled>,
 ) -> Result<Vec<u8>, IndexFileError> {
     let mut fields = checked(file)?;
-    let mut out = Vec::with_capacity(file.len() + new.map_or(0, <[u8]>::len) + 64);
+    let mut out = Vec::with_capacity(file.len() + new.len() + 64);
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&VERSION.to_le_bytes());
 
@@ -324,10 +315,7 @@ fn with_section(
         }
     }
 
-    if let Some(new) = new {
-        section(&mut out, replaced, |out| out.extend_from_slice(new));
-    }
-
+    section(&mut out, replaced, |out| out.extend_from_slice(new));
     Ok(with_checksum(out))
 }
 

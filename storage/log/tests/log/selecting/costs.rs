@@ -1,6 +1,6 @@
 //! The cost of selecting reads, in records that are decoded and bytes that are kept.
 
-use std::{path::Path, sync::atomic::Ordering::Relaxed};
+use std::path::Path;
 
 use mainstem_env::BoxFuture;
 use mainstem_log::{BatchSource, Chunk, LabelFilters, Read, ReadError, verify::dump};
@@ -18,8 +18,8 @@ const RECORDS: usize = DEVICES * ROUNDS;
 const CACHE_BYTES: &str = "mainstem_log_label_cache_bytes";
 
 /// A partition with one command for each device in each round, in batches of `batch_records`.
-async fn fleet(batch_records: usize, codec: Codec, is_seekable: bool) -> Rig {
-    let rig = Rig::start(64 << 20, is_seekable).await;
+async fn fleet(batch_records: usize, codec: Codec) -> Rig {
+    let rig = Rig::start(64 << 20).await;
     for first in (0..RECORDS).step_by(batch_records) {
         let keys = (first..first + batch_records).map(|number| (number % DEVICES).to_string());
         let options = BatchOptions {
@@ -43,7 +43,7 @@ impl Rig {
 #[test]
 fn fleet_shares_one_scan_and_unpacks_each_batch_once() {
     run(async {
-        let rig = fleet(DEVICES, Codec::Lz4, true).await;
+        let rig = fleet(DEVICES, Codec::Lz4).await;
         assert_eq!(rig.metric(CACHE_BYTES, None), 0, "appends build nothing");
         for device in (0..DEVICES).step_by(10) {
             assert_eq!(rig.count(&format!("r0/{device}"), 0).await, ROUNDS);
@@ -111,7 +111,7 @@ fn offsets_of(device: usize) -> Vec<Offset> {
 #[test]
 fn read_that_has_found_records_still_extends_the_index() {
     run(async {
-        let rig = fleet(100, Codec::None, true).await;
+        let rig = fleet(100, Codec::None).await;
         assert!(rig.read_once(7).await.len() < ROUNDS);
         assert_eq!(rig.read_once(8).await, offsets_of(8));
         assert_eq!(rig.metric(CACHE_BYTES, Some("scanned")), 0);
@@ -126,7 +126,7 @@ fn concurrent_readers_decode_the_log_once_as_far_as_the_budget_allows() {
         (Codec::None, 2 << 20),
     ] {
         run(async {
-            let mut rig = fleet(100, codec, true).await;
+            let mut rig = fleet(100, codec).await;
             rig.options.label_cache_bytes = budget;
             let rig = rig.restart().await;
             for device in (0..DEVICES).step_by(2000) {
@@ -146,7 +146,7 @@ fn concurrent_readers_decode_the_log_once_as_far_as_the_budget_allows() {
 #[test]
 fn index_begins_at_the_lowest_offset_demanded() {
     run(async {
-        let rig = fleet(10, Codec::None, true).await;
+        let rig = fleet(10, Codec::None).await;
         assert_eq!(rig.count("r0/7", RECORDS - 20).await, 20);
         assert_eq!(rig.scanned("index"), 0, "a reader near the end starts none");
         assert_eq!(rig.count("r0/7", RECORDS - DEVICES).await, 1);
@@ -159,7 +159,7 @@ fn index_begins_at_the_lowest_offset_demanded() {
 #[test]
 fn broad_reader_indexes_little() {
     run(async {
-        let rig = fleet(10, Codec::None, true).await;
+        let rig = fleet(10, Codec::None).await;
         assert_eq!(rig.count("r0/+", 0).await, RECORDS);
         assert!(
             rig.scanned("index") < RECORDS / 5,
@@ -171,14 +171,10 @@ fn broad_reader_indexes_little() {
 }
 
 #[test]
-fn old_dictionary_is_replaced_and_then_needs_no_scan() {
+fn stored_dictionary_needs_no_scan() {
     run(async {
-        let mut rig = fleet(10, Codec::None, false).await;
+        let mut rig = fleet(10, Codec::None).await;
         rig.roll().await;
-        assert_eq!(rig.log.make_dictionaries().await, 1);
-        assert_eq!(rig.count("r0/7", 0).await, ROUNDS);
-        assert_eq!(rig.metric("mainstem_log_unindexed_segments", None), 1);
-        rig.rules.is_seekable.store(true, Relaxed);
         assert_eq!(rig.log.make_dictionaries().await, 1);
         let rig = rig.restart().await;
         assert_eq!(rig.log.make_dictionaries().await, 0);
@@ -197,7 +193,7 @@ fn corrupt_dictionary_costs_a_scan_and_is_rebuilt() {
     // The head, and the first block.
     for place in [20, 1000] {
         run(async {
-            let mut rig = fleet(10, Codec::None, true).await;
+            let mut rig = fleet(10, Codec::None).await;
             rig.roll().await;
             assert_eq!(rig.log.make_dictionaries().await, 1);
             rig.corrupt_dictionary(0, place);
@@ -217,7 +213,7 @@ fn corrupt_dictionary_costs_a_scan_and_is_rebuilt() {
 fn many_keys_and_long_keys_stay_within_the_budget() {
     run(async {
         let budget = 16 << 20;
-        let mut rig = Rig::start(budget, true).await;
+        let mut rig = Rig::start(budget).await;
         let options = || BatchOptions {
             codec: Codec::Lz4,
             ..BatchOptions::default()
@@ -245,7 +241,7 @@ fn many_keys_and_long_keys_stay_within_the_budget() {
 #[test]
 fn dump_lists_the_labels_of_a_seekable_dictionary() {
     run(async {
-        let mut rig = fleet(DEVICES, Codec::Lz4, true).await;
+        let mut rig = fleet(DEVICES, Codec::Lz4).await;
         rig.roll().await;
         assert_eq!(rig.log.make_dictionaries().await, 1);
         let mut labels = 0;
@@ -267,7 +263,7 @@ fn dump_lists_the_labels_of_a_seekable_dictionary() {
 #[test]
 fn batch_that_was_too_large_to_index_is_read_whole_under_a_higher_limit() {
     run(async {
-        let mut rig = fleet(DEVICES, Codec::Lz4, true).await;
+        let mut rig = fleet(DEVICES, Codec::Lz4).await;
         let usual = std::mem::replace(&mut rig.options.decompressed_bytes_max, 1000);
         let mut rig = rig.restart().await;
         rig.roll().await;
@@ -284,7 +280,7 @@ fn batch_that_was_too_large_to_index_is_read_whole_under_a_higher_limit() {
 #[test]
 fn batches_beyond_the_cache_cost_only_the_excess() {
     run(async {
-        let mut rig = fleet(1000, Codec::Lz4, true).await;
+        let mut rig = fleet(1000, Codec::Lz4).await;
         for _ in 0..50 {
             let keys = (0..1000).map(|number| number.to_string());
             rig.put(keyed(BatchOptions::default(), keys)).await;
@@ -307,7 +303,7 @@ fn batches_beyond_the_cache_cost_only_the_excess() {
 #[test]
 fn active_segment_whose_index_crowds_the_budget_is_to_be_sealed() {
     run(async {
-        let mut rig = Rig::start(4 << 20, true).await;
+        let mut rig = Rig::start(4 << 20).await;
         let crowding = |rig: &Rig| {
             let partitions = std::slice::from_ref(&rig.partition);
             rig.log.selector().crowding_segments(partitions).len()

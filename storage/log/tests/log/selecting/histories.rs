@@ -160,7 +160,6 @@ impl History {
             19 if may_rewrite => self.repack(sealed).await,
             20 => self.rig = self.rig.restart().await,
             21 if self.dice.one_in(2) => drop(self.rig.rules.routes.fetch_add(1, Relaxed)),
-            21 => self.rig.rules.is_seekable.store(true, Relaxed),
             22 if segments.len() > 1 && self.producers == 0 => {
                 self.rig
                     .corrupt_dictionary(sealed, self.dice.index(1 << 20));
@@ -239,7 +238,7 @@ fn selecting_reads_equal_a_full_scan() {
             // The smaller budget evicts all the time.
             let cache_bytes = [100 << 10, 64 << 20][dice.index(2)];
             let mut history = History {
-                rig: Rig::start(cache_bytes, !dice.one_in(3)).await,
+                rig: Rig::start(cache_bytes).await,
                 dice,
                 open: Vec::new(),
                 producers: 0,

@@ -8,14 +8,14 @@ use std::{
     path::PathBuf,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
 
 use mainstem_env::{BoxFuture, Fs, MemFs, OpenMode};
 use mainstem_log::{
-    Append, BatchSource, Chunk, Flush, Indexer, Label, LabelFilters, Labeller, Labels, Log,
-    LogOptions, OpenOptions, Partition, PartitionSpec, Read, ReadError, SegmentSpec,
+    Append, BatchSource, Chunk, Flush, Indexer, LabelFilters, Labels, Log, LogOptions, OpenOptions,
+    Partition, PartitionSpec, Read, ReadError, SegmentSpec,
 };
 use mainstem_record::{
     BatchBuilder, BatchHeader, BatchOptions, Batches, Offset, PartitionId, RecordView, TimestampMs,
@@ -28,7 +28,6 @@ use crate::support::{append, inline_env, options, partition_id, segment_spec, sp
 #[derive(Debug, Default)]
 struct Rules {
     routes: AtomicU64,
-    is_seekable: AtomicBool,
 }
 
 struct ByKey(u64);
@@ -62,27 +61,12 @@ struct Got {
 }
 
 impl Labels for Rules {
-    fn labeller(&self, _: PartitionId) -> Option<Box<dyn Labeller>> {
-        Some(Box::new(ByKey(self.routes.load(Relaxed))))
-    }
-
     fn indexer(&self, _: PartitionId) -> Option<Box<dyn Indexer>> {
         Some(Box::new(ByKey(self.routes.load(Relaxed))))
     }
 
     fn fingerprint(&self, _: PartitionId, _: Range<Offset>) -> u64 {
         self.routes.load(Relaxed)
-    }
-
-    fn allows_seekable(&self) -> bool {
-        self.is_seekable.load(Relaxed)
-    }
-}
-
-impl Labeller for ByKey {
-    fn label(&mut self, batch: &BatchHeader, record: &RecordView<'_>, out: &mut Vec<u8>) -> Label {
-        self.labels(batch, record, &mut |label| out.extend_from_slice(label));
-        Label::Known
     }
 }
 
@@ -146,14 +130,13 @@ fn records_in(chunk: &Chunk, offsets: Range<Offset>) -> Vec<Got> {
 }
 
 impl Rig {
-    async fn start(label_cache_bytes: usize, is_seekable: bool) -> Self {
+    async fn start(label_cache_bytes: usize) -> Self {
         let options = LogOptions {
             dictionary_segment_bytes_min: 0,
             label_cache_bytes,
             ..options()
         };
         let rules = Arc::new(Rules::default());
-        rules.is_seekable.store(is_seekable, Relaxed);
         Self::open(Arc::new(MemFs::new()), options, rules, spec(Flush::Os)).await
     }
 

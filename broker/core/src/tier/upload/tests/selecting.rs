@@ -2,7 +2,7 @@
 
 use std::{ops::Range, sync::Arc};
 
-use mainstem_log::{Ack, Append, Indexer, LabelFilters, Labeller, Labels, Read};
+use mainstem_log::{Ack, Append, Indexer, LabelFilters, Labels, Read};
 use mainstem_record::{
     BatchHeader, Batches, EncodedRecord, Offset, PartitionId, RecordView, TimestampMs, records,
 };
@@ -15,21 +15,11 @@ const RECORDS: i64 = 100_000;
 
 /// The label of a record is its key.
 #[derive(Debug, Clone, Copy)]
-struct ByKey {
-    allows_seekable: bool,
-}
+struct ByKey;
 
 impl Labels for ByKey {
-    fn labeller(&self, _: PartitionId) -> Option<Box<dyn Labeller>> {
-        None
-    }
-
     fn indexer(&self, _: PartitionId) -> Option<Box<dyn Indexer>> {
         Some(Box::new(*self))
-    }
-
-    fn allows_seekable(&self) -> bool {
-        self.allows_seekable
     }
 }
 
@@ -45,9 +35,12 @@ impl Indexer for ByKey {
 
 impl Rig {
     /// A partition whose records are only in the store. The key of each is its offset.
-    async fn with_dropped_fleet(allows_seekable: bool) -> Self {
+    async fn with_dropped_fleet(has_dictionary: bool) -> Self {
         let rig = Self::start(0, u64::from(u32::MAX)).await;
-        rig.core.log.set_labels(Arc::new(ByKey { allows_seekable }));
+        if has_dictionary {
+            rig.core.log.set_labels(Arc::new(ByKey));
+        }
+
         for first in (0..RECORDS).step_by(1000) {
             let record = |number: i64| {
                 let key = format!("cmd/{number}");
@@ -69,6 +62,10 @@ impl Rig {
             .expect("rolled");
         let is_gone = async || rig.partition.local_start() == Offset(RECORDS);
         until(&rig.core.env, "the file is gone", is_gone).await;
+
+        if !has_dictionary {
+            rig.core.log.set_labels(Arc::new(ByKey));
+        }
         rig
     }
 
