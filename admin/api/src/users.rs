@@ -262,7 +262,6 @@ fn importable(
     }
     let user = ImportedUser { name, hash };
     user.check().map_err(Rejection::Invalid)?;
-    security.users().check_level(&user)?;
     Ok(user)
 }
 

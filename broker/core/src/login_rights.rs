@@ -77,7 +77,7 @@ impl LoginRights {
         self.has_list() || !self.roles.is_empty()
     }
 
-    /// Encodes the rights in the stored format, which needs feature level 3.
+    /// Encodes the rights in the stored format.
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::new(pack([
             self.allows_all,

@@ -57,7 +57,7 @@ impl KafkaBroker {
             election: Election,
             partitions: &[PartitionId],
             give_up: impl Future<Output = ()>
-        ) -> Result<BTreeMap<PartitionId, Result<(), TopicError>>, TopicError>;
+        ) -> BTreeMap<PartitionId, Result<(), TopicError>>;
         async fn routing.leader_end(id: PartitionId) -> Result<Offset, ErrorCode>;
         async fn cluster_admin.log_dir() -> LogDir;
         async fn cluster_admin.quorum() -> Result<Quorum, TopicError>;

@@ -13,31 +13,29 @@ mod permitted;
 use std::sync::Arc;
 
 pub use mainstem_broker_core::gateway::tunnel::Tunnels;
+use mainstem_broker_core::{
+    Acceptor, BrokerError, Core, GatewayFence, LeaderHint, LogDir, Placement,
+};
 pub use mainstem_broker_core::{
-    Acceptor, Acks, AlterOp, BrokerDeps, BrokerEndpoint, BrokerError, Caller, Channel, ClusterInfo,
-    ConfigEntry, ConfigResource, ConfigSource, Core, CreatedTopic, DrainState, DrainStatus,
-    Election, ErrorCode, FetchError, FetchPartition, FetchSubscription, FoundOffset, GatewayFence,
-    GatewayView, Isolation, KAFKA_LISTENER, LeaderHint, LogDir, LoginRights, LoginRule,
-    MutationQuota, NewPartitionsRequest, NewTopicRequest, OffsetQuery, Origin, Placement,
-    Principal, ProduceError, ProduceTicket, Produced, Producer, Protocol, Quorum, QuorumReplica,
-    RECORD_ERRORS_MAX, Reassignment, RestoreStatus, TierDown, TierStatus, TopicError, TopicOutcome,
-    TopicRef, Traffic, TransactionRef, Verified, internal_topics, leader_of, open_store,
-    replicas_of, replication_factor_of, restore_status,
+    Acks, AlterOp, BrokerEndpoint, Caller, Channel, ClusterInfo, ConfigEntry, ConfigResource,
+    CreatedTopic, Election, ErrorCode, FetchError, FetchPartition, FetchSubscription, FoundOffset,
+    GatewayView, Isolation, LoginRights, MutationQuota, NewPartitionsRequest, NewTopicRequest,
+    OffsetQuery, Origin, Principal, ProduceError, ProduceTicket, Produced, Producer, Protocol,
+    Quorum, QuorumReplica, RECORD_ERRORS_MAX, Reassignment, TopicError, TopicRef, Traffic,
+    TransactionRef, Verified, internal_topics, leader_of, replicas_of, replication_factor_of,
     rights::{Checked, NamesTopic, Permit, Rights, op},
-    tier_status,
 };
 pub use mainstem_broker_groups::{
     Acknowledgement, ShareCall, ShareConnection, ShareLimits, ShareOffset, ShareOutcome,
-    ShareRequest, ShareResponse, ShareSession, ShareStates, Shares,
+    ShareRequest, ShareResponse, ShareSession,
 };
 pub use mainstem_broker_groups::{
     CommitPartition, CommitRequest, CommitTopic, CommitTopicAnswer, ConsumerHeartbeat,
-    ConsumerHeartbeatAnswer, DeleteOffsetsTopic, DescribedConsumer, DescribedConsumerGroup,
-    DescribedGroup, DescribedMember, DescribedTransaction, GroupError, Groups, JoinAnswer,
-    JoinMember, JoinRequest, LeaveMember, ListedGroup, OffsetPartition, OffsetTopic, ResolvedRegex,
-    ShareHeartbeat, SyncAnswer, SyncRequest, TRANSACTION_PARTITIONS_MAX, TRANSACTION_STATES,
-    TopicAssignment, TransactionFilter, Transactions,
+    ConsumerHeartbeatAnswer, DeleteOffsetsTopic, DescribedConsumer, DescribedTransaction,
+    GroupError, JoinAnswer, JoinRequest, LeaveMember, OffsetTopic, ResolvedRegex, ShareHeartbeat,
+    SyncAnswer, SyncRequest, TRANSACTION_STATES, TopicAssignment, TransactionFilter, Transactions,
 };
+use mainstem_broker_groups::{Groups, Shares};
 pub use mainstem_broker_security as security;
 use mainstem_broker_security::{LoginSecrets, Operation, Quotas, Resource, Security};
 pub use mainstem_env::charge_work;

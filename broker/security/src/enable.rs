@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstem_broker_core::core::SecurityError;
 use mainstem_config::Config;
 use mainstem_env::Env;
-use mainstem_metadata::{ApplyError, Command, Metadata, ProposeError, Unavailability};
+use mainstem_metadata::{Command, Metadata, ProposeError, Unavailability};
 
 /// The pause between two attempts to record that security is on.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -14,8 +14,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// key says so. A node calls this before registering as a broker, so no client is sent to a node
 /// that will not start.
 ///
-/// Recording waits without a timeout for a metadata leader and for feature level 2. A gateway
-/// records nothing, and waits until a broker has recorded the setting.
+/// Recording waits without a timeout for a metadata leader. A gateway records nothing, and waits
+/// until a broker has recorded the setting.
 ///
 /// # Errors
 /// The cluster has run with security and the key is not set; or the metadata has failed.
@@ -41,9 +41,6 @@ pub async fn reconcile_setting(
         } else {
             match metadata.propose(Command::EnableSecurity).await {
                 Ok(_) => break,
-                Err(ProposeError::Apply(ApplyError::FeatureLevelTooLow { .. })) => {
-                    "feature level 2: every node of the cluster must be upgraded and running"
-                }
                 Err(ProposeError::Unavailable(why)) if why != Unavailability::Closing => {
                     "a metadata leader"
                 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use mainstem_broker_core::{Caller, Core, ErrorCode, rights::op};
 use mainstem_metadata::{
-    Command, FeatureLevel,
+    Command,
     security::{Reissued, SecurityState},
 };
 
@@ -54,19 +54,12 @@ impl Revocations {
     /// Revokes all certificates of `name`, including those that were recorded so far.
     ///
     /// # Errors
-    /// The name is invalid, the caller may not change that user, or the feature level is below 6.
+    /// The name is invalid, or the caller may not change that user.
     pub async fn revoke(&self, caller: &Caller, name: &str) -> Result<(), AdminError> {
         let invalid = |message: String| AdminError::new(ErrorCode::InvalidRequest, message);
         let _permit = self.core.rights(caller).cluster(op::Alter)?;
         check_name(name).map_err(|error| invalid(error.to_string()))?;
         check_may_change(&self.core.config.security, &self.audit, caller, name)?;
-        let level = self.core.image().feature_level;
-        if level < FeatureLevel::V6 {
-            return Err(invalid(format!(
-                "revoking certificates needs feature level 6, and the cluster is at level {level}; \
-                 until every node is upgraded, use `mainstem ban add user NAME`"
-            )));
-        }
         let command = Command::AlterRevocations {
             revoke: vec![name.to_owned()],
             record: Vec::new(),

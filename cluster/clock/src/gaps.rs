@@ -21,7 +21,7 @@ use std::{
 };
 
 use mainstem_env::Env;
-use mainstem_metadata::{FeatureLevel, Metadata};
+use mainstem_metadata::Metadata;
 use mainstem_peers::{ConnectionEvents, Peers};
 use tokio::sync::Notify;
 
@@ -96,10 +96,7 @@ impl CatchUp {
                 continue;
             }
             let events = self.gap.events.count();
-            // Below level 4 each node takes its own steps, so a later time does not show a pause.
-            if self.metadata.image().feature_level >= FeatureLevel::V4 {
-                self.compare().await;
-            }
+            self.compare().await;
             self.gap.close_up_to(events);
         }
     }

@@ -53,8 +53,6 @@ struct TimekeeperTask {
     steps_taken: u64,
     /// The newest of the metadata's downtimes that the clock has taken.
     downtime_taken: Option<Downtime>,
-    /// The steps below feature level 4, which only this process knows. They precede the metadata's.
-    unrecorded: Vec<ClockStep>,
     /// The monotonic time from which a jump at the start counts as time that has passed.
     confirm_at: Duration,
     skew_seconds: Gauge,
@@ -108,7 +106,6 @@ impl Timekeeper {
             metadata: metadata.clone(),
             steps_taken: 0,
             downtime_taken: None,
-            unrecorded: Vec::new(),
             confirm_at: Duration::ZERO,
             skew_seconds,
             steps_total,
@@ -264,7 +261,7 @@ impl TimekeeperTask {
         let newest = image.clock.downtimes.back().copied();
         if newest != self.downtime_taken && image.clock.steps_total == self.steps_taken {
             self.downtime_taken = newest;
-            let steps = self.timeline_steps(image.clock.steps_and_downtimes());
+            let steps = timeline_steps(image.clock.steps_and_downtimes());
             self.clock.set_downtimes(steps);
         }
     }
@@ -336,8 +333,7 @@ impl TimekeeperTask {
         let image = self.metadata.image();
         let is_old =
             |seen_ms: i64| self.clock.wall_ms().saturating_sub(seen_ms) >= RECORD_INTERVAL_MS;
-        image.feature_level >= FeatureLevel::V4
-            && image.clock.seen_ms.is_none_or(is_old)
+        image.clock.seen_ms.is_none_or(is_old)
             // A restart during the wait must find the jump again.
             && self.clock.unconfirmed_jump().is_none()
             && self.metadata.leadership().borrow().leads
@@ -361,9 +357,8 @@ impl TimekeeperTask {
         };
 
         let origin_ms = self.clock.origin_ms();
-        let can_record = self.metadata.image().feature_level >= FeatureLevel::V4;
         if agree(origin_ms, target_ms)
-            || (can_record && agreement::others_are_at(target_ms, others, self.steps_taken))
+            || agreement::others_are_at(target_ms, others, self.steps_taken)
         {
             self.clock.join(target_ms, self.steps_taken);
             return;
@@ -374,28 +369,18 @@ impl TimekeeperTask {
             from_ms: origin_ms.saturating_add(monotonic_ms),
             to_ms: target_ms.saturating_add(monotonic_ms),
         };
-        if can_record {
-            let undone = self.undone_jump(step);
-            if let Some(jump) = self.clock.unconfirmed_jump() {
-                let started_ms = undone.map_or(jump.to_ms, |undone| undone.from_ms);
-                if !self.record_downtime(started_ms).await {
-                    return;
-                }
+        let undone = self.undone_jump(step);
+        if let Some(jump) = self.clock.unconfirmed_jump() {
+            let started_ms = undone.map_or(jump.to_ms, |undone| undone.from_ms);
+            if !self.record_downtime(started_ms).await {
+                return;
             }
-
-            // The step itself follows at the next comparison.
-            let step = undone.unwrap_or(step);
-            self.record(Some(step.from_ms), step.to_ms).await;
-            self.take_recorded_steps();
-            return;
         }
 
-        if self.unrecorded.len() == CLOCK_STEPS_MAX {
-            self.unrecorded.remove(0);
-        }
-        self.unrecorded.push(step);
-        self.step_to(target_ms, &self.metadata.image());
-        self.report_step(step);
+        // The step itself follows at the next comparison.
+        let step = undone.unwrap_or(step);
+        self.record(Some(step.from_ms), step.to_ms).await;
+        self.take_recorded_steps();
     }
 
     /// Returns the part of the unconfirmed jump at the start that the step `back` shows to be wrong.
@@ -448,19 +433,9 @@ impl TimekeeperTask {
         self.clock.step(
             origin_ms,
             self.steps_taken,
-            self.timeline_steps(image.clock.steps.iter().copied()),
-            self.timeline_steps(image.clock.steps_and_downtimes()),
+            timeline_steps(image.clock.steps.iter().copied()),
+            timeline_steps(image.clock.steps_and_downtimes()),
         );
-    }
-
-    /// Returns the steps that only this process knows, followed by `recorded`.
-    fn timeline_steps(&self, recorded: impl IntoIterator<Item = (i64, i64)>) -> ClockSteps {
-        let recorded = recorded
-            .into_iter()
-            .map(|(from_ms, to_ms)| ClockStep { from_ms, to_ms });
-        let steps: Vec<_> = self.unrecorded.iter().copied().chain(recorded).collect();
-        let is_truncated = steps.len() >= CLOCK_STEPS_MAX;
-        ClockSteps::new(steps, is_truncated)
     }
 
     fn report_step(&self, step: ClockStep) {
@@ -502,4 +477,14 @@ impl TimekeeperTask {
             _ => {}
         }
     }
+}
+
+/// Converts the metadata's steps, of which only the newest [`CLOCK_STEPS_MAX`] are kept.
+fn timeline_steps(recorded: impl IntoIterator<Item = (i64, i64)>) -> ClockSteps {
+    let steps: Vec<_> = recorded
+        .into_iter()
+        .map(|(from_ms, to_ms)| ClockStep { from_ms, to_ms })
+        .collect();
+    let is_truncated = steps.len() >= CLOCK_STEPS_MAX;
+    ClockSteps::new(steps, is_truncated)
 }

@@ -117,7 +117,7 @@ impl Prober {
             host.spawn("timed write", Arc::clone(self).time_write(path.clone()));
         }
         self.contact.controller.take_reports([report]);
-        self.measure_lines(&image);
+        self.measure_lines();
     }
 
     fn judge(&self, standing: &mut Standing, is_round: bool) -> Verdict {

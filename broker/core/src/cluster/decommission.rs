@@ -10,7 +10,7 @@ use mainstem_metadata::{Broker, Command, Image, ProposeError, QuorumStatus};
 use mainstem_record::{BrokerId, Member};
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterAdmin, check_upgraded, rpc};
+use super::{ClusterAdmin, rpc};
 use crate::{
     ErrorCode, TopicError,
     rights::{Cluster, Permit, op},
@@ -180,7 +180,6 @@ impl ClusterAdmin {
         Box::pin(async move {
             self.node.metadata.barrier().await?;
             let image = self.node.image();
-            check_upgraded(&image, "draining a node")?;
             if find(&image, broker)?.removed {
                 return Err(invalid(format!("node {broker} is removed already")));
             }
@@ -256,7 +255,6 @@ impl ClusterAdmin {
         Box::pin(async move {
             self.node.metadata.barrier().await?;
             let image = self.node.image();
-            check_upgraded(&image, "removing a node")?;
             let member = Member::new(node, find(&image, node)?.incarnation);
             check_voters(&image, &self.node.metadata.status(), node)?;
             Ok(member)

@@ -10,7 +10,7 @@ use mainstem_metadata::{Image, SegmentRecord, Topic};
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex};
 use mainstem_replication::machine::placement;
 
-use super::{ClusterAdmin, check_upgraded, reassign::Reassignment, rpc, unclean};
+use super::{ClusterAdmin, reassign::Reassignment, rpc, unclean};
 use crate::{ErrorCode, TopicError, cluster::brokers::data_brokers, leader_of};
 
 /// The pause before an election is retried for the partitions whose leader has not changed.
@@ -210,17 +210,12 @@ impl ClusterAdmin {
 
     /// Elects leaders, and waits for the results until `give_up` completes. An election that is
     /// still incomplete then gets REQUEST_TIMED_OUT, and may take effect later.
-    ///
-    /// # Errors
-    /// INVALID_REQUEST while the cluster has nodes of the first release.
     pub async fn elect_leaders(
         &self,
         election: Election,
         partitions: &[PartitionId],
         give_up: impl Future<Output = ()>,
-    ) -> Result<Outcomes, TopicError> {
-        check_upgraded(&self.node.image(), "leader election")?;
-
+    ) -> Outcomes {
         let mut outcomes = Outcomes::new();
         let elect = async {
             match election {
@@ -244,6 +239,6 @@ impl ClusterAdmin {
                 .entry(*id)
                 .or_insert_with(|| Err(ErrorCode::RequestTimedOut.into()));
         }
-        Ok(outcomes)
+        outcomes
     }
 }

@@ -12,25 +12,13 @@ pub(crate) mod unverified;
 
 use std::sync::{Arc, atomic::AtomicU64};
 
-use mainstem_metadata::{FeatureLevel, Image};
-
-use crate::{ErrorCode, TopicError, node::LocalNode};
+use crate::node::LocalNode;
 
 /// Carries out an operator's requests about brokers, leaders and replicas.
 pub struct ClusterAdmin {
     node: Arc<LocalNode>,
     /// The number of this node's MQTT connections, as the listeners last counted them.
     mqtt_clients: AtomicU64,
-}
-
-/// Rejects the operation `what` below feature level 2, because nodes of the first release do not
-/// serve [`rpc`].
-fn check_upgraded(image: &Image, what: &str) -> Result<(), TopicError> {
-    if image.feature_level >= FeatureLevel::V2 {
-        return Ok(());
-    }
-    let message = format!("{what} is not supported until all nodes of the cluster are upgraded");
-    Err(TopicError::new(ErrorCode::InvalidRequest, message))
 }
 
 // === impl ClusterAdmin ===

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstem_env::BoxFuture;
 use mainstem_record::BrokerId;
 
-use super::{ClusterAdmin, check_upgraded, rpc};
+use super::{ClusterAdmin, rpc};
 use crate::{ErrorCode, TopicError};
 
 /// The longest time that a request waits for a responsive leader. An election takes less time.
@@ -84,28 +84,27 @@ impl ClusterAdmin {
     /// Asks the metadata leader for the state of the quorum (`DescribeQuorum`).
     ///
     /// # Errors
-    /// NOT_LEADER_OR_FOLLOWER if no leader answers; INVALID_REQUEST from a follower during an upgrade.
+    /// NOT_LEADER_OR_FOLLOWER if no leader answers.
     pub fn quorum(&self) -> BoxFuture<'_, Result<Quorum, TopicError>> {
         Box::pin(async move {
             let ask = async {
                 loop {
                     let quorum = match self.node.metadata.leader() {
                         Some(leader) if leader != self.node.node_id() => {
-                            check_upgraded(&self.node.image(), "describing the quorum")?;
                             rpc::describe_quorum(self, leader).await
                         }
                         _ => describe_here(self),
                     };
                     match quorum {
-                        Some(quorum) => return Ok(quorum),
+                        Some(quorum) => return quorum,
                         None => self.node.env.sleep(RETRY_PAUSE).await,
                     }
                 }
             };
             let asked = self.node.env.timeout(LEADER_WAIT_MAX, ask).await;
-            asked.unwrap_or_else(|_| {
+            asked.map_err(|_| {
                 let message = "the metadata quorum has no leader that answers";
-                Err(TopicError::new(ErrorCode::NotLeaderOrFollower, message))
+                TopicError::new(ErrorCode::NotLeaderOrFollower, message)
             })
         })
     }

@@ -6,12 +6,11 @@
 
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
-    Applied, ApplyError, AssignmentAction, AssignmentChange, Command, FeatureLevel, Image,
-    PartitionRecord,
+    Applied, ApplyError, AssignmentAction, AssignmentChange, Command, Image, PartitionRecord,
 };
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex, TopicId};
 
-use super::{ClusterAdmin, check_upgraded};
+use super::ClusterAdmin;
 use crate::{ErrorCode, TopicError};
 
 /// The maximum number of assignment changes in one metadata command.
@@ -87,9 +86,6 @@ impl ClusterAdmin {
     /// Records the replicas that a request has specified for new partitions, starting at index
     /// `first`, so that balancing does not move these partitions.
     pub(crate) async fn keep_assigned(&self, topic: TopicId, first: i32, all: &[Vec<BrokerId>]) {
-        if self.node.image().feature_level < FeatureLevel::V2 {
-            return;
-        }
         let changes = (first..).zip(all).map(|(index, replicas)| {
             let index = PartitionIndex(index);
             AssignmentChange {
@@ -109,13 +105,12 @@ impl ClusterAdmin {
     /// partition's reassignment. Returns the outcomes in the order of `targets`.
     ///
     /// # Errors
-    /// Fails if the metadata is unavailable, or if the cluster has nodes of the first release.
+    /// Fails if the metadata is unavailable.
     pub fn reassign(
         &self,
         targets: Vec<(PartitionId, Option<Vec<BrokerId>>)>,
     ) -> BoxFuture<'_, Result<Vec<Result<(), TopicError>>, TopicError>> {
         Box::pin(async move {
-            check_upgraded(&self.node.image(), "partition reassignment")?;
             let changes = targets.into_iter().map(|(partition, replicas)| {
                 let action = replicas.map_or(AssignmentAction::Cancel, AssignmentAction::Assign);
                 AssignmentChange { partition, action }

@@ -1,5 +1,4 @@
-//! The administrative calls that a node forwards to another node. Nodes send these calls from
-//! feature level 2.
+//! The administrative calls that a node forwards to another node.
 //!
 //! ```text
 //! ADMIN call  version, 1                          -> version, the quorum if the node leads it

@@ -1,4 +1,4 @@
-//! Sends an operator's requests to other nodes. Nodes are called from feature level 2.
+//! Sends an operator's requests to other nodes.
 //!
 //! ```text
 //! call   version, a request as JSON   -> version, an answer or an Error as JSON
@@ -11,7 +11,6 @@ use std::{
 
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
-use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{CallError, Service};
 use mainstem_record::BrokerId;
 use serde::{Serialize, de::DeserializeOwned};
@@ -177,10 +176,6 @@ async fn call<R: Responder>(
 
     let not_sent = |text: &str| Failure::NotSent(text.to_owned());
     let image = core.image();
-    if image.feature_level < FeatureLevel::V2 {
-        let text = "other nodes are not asked until the whole cluster is upgraded";
-        return Err(not_sent(text));
-    }
     if image.brokers.get(&node).is_some_and(|broker| broker.fenced) {
         return Err(not_sent("node is fenced"));
     }

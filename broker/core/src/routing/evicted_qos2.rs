@@ -33,7 +33,7 @@ pub(super) fn decode(body: &[u8]) -> Option<(PartitionId, TimestampMs)> {
 impl Routing {
     /// Returns the offsets that may hold such publishes from `since` on. No such publish lies below
     /// the range. The range is `0..0` unless the leader has evicted sessions. Returns `None` if the
-    /// leader cannot answer now. Needs feature level 3.
+    /// leader cannot answer now.
     pub fn evicted_qos2(
         &self,
         id: PartitionId,

@@ -9,27 +9,19 @@
 //! ```text
 //! FETCH call   version, 7, partitions   -> version, the ends of each partition that is led there
 //! ```
-//!
-//! Question 7 needs feature level 7. Below that level, a request consists of one
-//! [`ReadRequest::Ends`] for each partition.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use mainstem_log::Ends;
-use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{CallError, Peers, Service};
 use mainstem_record::{BrokerId, PartitionId};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 
-use super::{
-    CALL_TIMEOUT, Leader, Routing,
-    read_wire::{Answer, ReadRequest},
-    wire::VERSION,
-};
+use super::{CALL_TIMEOUT, Leader, Routing, wire::VERSION};
 use crate::{
     codec::{self, Reader, Writer, layout},
     node::LocalNode,
@@ -177,49 +169,26 @@ impl EndsRequests {
         leader: BrokerId,
         partitions: &[PartitionId],
     ) -> Result<EndsList, CallError> {
-        if self.node.image().feature_level < FeatureLevel::V7 {
-            let calls = partitions.iter().map(|id| self.call_for_one(leader, *id));
-            return try_join_all(calls).await;
-        }
-
         let calls = partitions
             .chunks(CALL_PARTITIONS_MAX)
-            .map(|chunk| self.call_for_many(leader, chunk));
+            .map(|chunk| self.call(leader, chunk));
         Ok(try_join_all(calls).await?.concat())
     }
 
-    async fn call_for_many(
+    async fn call(
         &self,
         leader: BrokerId,
         partitions: &[PartitionId],
     ) -> Result<EndsList, CallError> {
-        let body = self.call(leader, encode(partitions)).await?;
+        let question = encode(partitions);
+        let body = self
+            .peers
+            .call_when_free(leader, Service::FETCH, question, CALL_TIMEOUT)
+            .await?;
         match codec::decode::<EndsList>(VERSION, &body) {
             Some(ends) if ends.len() == partitions.len() => Ok(ends),
             _ => Ok(vec![None; partitions.len()]),
         }
-    }
-
-    async fn call_for_one(
-        &self,
-        leader: BrokerId,
-        id: PartitionId,
-    ) -> Result<Option<Ends>, CallError> {
-        match self.call(leader, ReadRequest::Ends(id).encode()).await {
-            Ok(body) => Ok(Answer::decode(&body).map(|answer| answer.ends)),
-            Err(CallError::Lost) => Err(CallError::Lost),
-            // The calls for the other partitions may still succeed.
-            Err(error) => {
-                tracing::debug!(%leader, %error, "failed to get end offsets");
-                Ok(None)
-            }
-        }
-    }
-
-    async fn call(&self, leader: BrokerId, question: Bytes) -> Result<Bytes, CallError> {
-        self.peers
-            .call_when_free(leader, Service::FETCH, question, CALL_TIMEOUT)
-            .await
     }
 }
 

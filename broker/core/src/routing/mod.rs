@@ -50,7 +50,6 @@ use std::{
 use dashmap::DashMap;
 use mainstem_env::{BoxFuture, Pacer};
 use mainstem_log::{Append, AppendChain, AppendError, AppendTicket, Appended, Partition, Qos2Id};
-use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{CALLS_PER_CONNECTION_MAX, Peers};
 use mainstem_record::{BrokerId, Offset, PartitionId, TopicId};
 use mainstem_replication::NotLed;
@@ -395,11 +394,6 @@ impl Routing {
         }
         let drained = futures_util::future::join_all(draining);
         let _ = self.node.env.timeout(limit, drained).await;
-    }
-
-    /// Whether every node can decode a forwarded [`Append::Burst`].
-    pub fn forwards_bursts(&self) -> bool {
-        self.node.image().feature_level >= FeatureLevel::V2
     }
 
     /// Times the forwarding of quiet clients' publishes by the passes of `pacer`. Only the first

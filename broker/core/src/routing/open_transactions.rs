@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use mainstem_log::{OpenAtEnd, Partition};
-use mainstem_metadata::FeatureLevel;
 use mainstem_peers::Service;
 use mainstem_record::Offset;
 
@@ -21,11 +20,8 @@ fn decode(body: &[u8]) -> Option<OpenAtEnd> {
 impl Reader {
     /// Returns [`Partition::open_transactions`] of the local replica if that replica has committed
     /// up to `at_least`, and otherwise asks the leader. Returns `None` if the leader does not
-    /// answer, and below feature level 3.
+    /// answer.
     pub async fn open_transactions(&self, at_least: Offset) -> Option<OpenAtEnd> {
-        if self.routing.node.image().feature_level < FeatureLevel::V3 {
-            return None;
-        }
         let here = self.local().map(Partition::open_transactions);
         if here.as_ref().is_some_and(|here| here.end >= at_least) {
             return here;

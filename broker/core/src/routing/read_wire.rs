@@ -16,9 +16,8 @@
 //! lead the partition. So at most one answer for each partition is in flight.
 //!
 //! The fields in brackets belong to version 2, which is sent only if those fields carry
-//! information. Like question 2, that requires a transaction, and so feature level 2. Question 3 is
-//! asked for MQTT replays, which need that level too. Question 4 needs level 3, and each
-//! transaction in the answer is a producer id and a first offset. Question 16 needs level 8.
+//! information. Each transaction in the answer to question 4 is a producer id and a first offset.
+//! Question 16 needs feature level 8.
 
 use bytes::{Bytes, BytesMut};
 use mainstem_log::{AbortedTransaction, Chunk, Ends};

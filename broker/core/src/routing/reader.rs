@@ -200,7 +200,7 @@ impl Routing {
     }
 
     /// Returns the offset of the first record that is new enough, or the committed end if there is
-    /// none. Returns `None` if the look-up is not possible now. Needs feature level 2.
+    /// none. Returns `None` if the look-up is not possible now.
     fn offset_at(
         self: &Arc<Self>,
         id: PartitionId,

@@ -15,7 +15,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use mainstem_env::MemoryKind;
 use mainstem_log::{Chunk, LabelFilters, Read};
-use mainstem_metadata::{FeatureLevel, Image, SegmentState};
+use mainstem_metadata::{Image, SegmentState};
 use mainstem_peers::{CallError, Service};
 use mainstem_record::{BrokerId, Offset, PartitionId};
 
@@ -148,9 +148,6 @@ impl Reader {
     ) -> Option<Chunk> {
         let routing = &self.routing;
         let image = self.routing.node.image();
-        if image.feature_level < FeatureLevel::V4 {
-            return None;
-        }
 
         let peers = routing.access()?.peers();
         let question = SelectRequest {

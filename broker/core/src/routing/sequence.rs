@@ -14,8 +14,7 @@ pub(crate) struct BatchPosition {
     pub(crate) incarnation: Incarnation,
     /// A number that grows with each batch of the incarnation. A retry gets a new number.
     pub(crate) number: u64,
-    /// The number of the previous batch, if that batch was still in flight. Sent from feature level
-    /// 2.
+    /// The number of the previous batch, if that batch was still in flight.
     pub(crate) predecessor: Option<u64>,
 }
 

@@ -11,8 +11,7 @@ use std::{
 use bytes::Bytes;
 use dashmap::DashMap;
 use mainstem_env::{BoxFuture, MemoryKind};
-use mainstem_log::{Ack, AppendError};
-use mainstem_metadata::FeatureLevel;
+use mainstem_log::Ack;
 use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
 use mainstem_record::{BrokerId, PartitionId};
 use tokio::sync::{Mutex, Notify, oneshot};
@@ -112,8 +111,8 @@ impl AppendService {
         let batch = ForwardedBatch::decode(&body).ok_or_else(malformed)?;
         let id = batch.partition;
         if !routing.partitions.leads(id) {
-            // A rejection tells the sender at any feature level that nothing was appended, so the
-            // sender retries QoS 0 publishes too.
+            // A rejection tells the sender that nothing was appended, so the sender retries QoS 0
+            // publishes too.
             return Err(Code::NotLeader.with("this node does not lead the partition"));
         }
 
@@ -130,8 +129,7 @@ impl AppendService {
             pipeline.urgent_batches.fetch_add(1, Relaxed);
         }
 
-        let mut outcomes = await_outcomes(&routing, appends).await;
-        adapt_to_feature_level(&routing, &mut outcomes);
+        let outcomes = await_outcomes(&routing, appends).await;
 
         // The sender settles responses in order, so an urgent successor waits for this one too.
         let is_urgent = pipeline.urgent_batches.load(Relaxed) != urgent_before;
@@ -173,17 +171,6 @@ async fn await_outcomes(routing: &Routing, appends: Vec<Enqueued>) -> Vec<Outcom
         outcomes[index] = ticket.await;
     }
     outcomes
-}
-
-/// Replaces the errors that a sender of an older release would not know.
-fn adapt_to_feature_level(routing: &Routing, outcomes: &mut [Outcome]) {
-    for outcome in outcomes {
-        if *outcome == Err(AppendError::NotLeaderUnwritten)
-            && routing.node.image().feature_level < FeatureLevel::V6
-        {
-            *outcome = Err(AppendError::NotLeader);
-        }
-    }
 }
 
 // === impl IncomingPipeline ===

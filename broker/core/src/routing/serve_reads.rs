@@ -4,7 +4,6 @@ use std::sync::{Arc, Weak};
 
 use mainstem_env::MemoryKind;
 use mainstem_log::{Partition, Read, ReadError, Sought};
-use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{Rejection, Service};
 use mainstem_record::{Offset, PartitionId};
 
@@ -128,12 +127,7 @@ pub(super) async fn read(
     isolation: Isolation,
     reads_remotely: bool,
 ) -> Result<Answer, ReadError> {
-    let mut ends = partition.ends();
-    if routing.node.image().feature_level < FeatureLevel::V2 {
-        // There are no transactions yet, and the requester may not know the answer version with
-        // transactions.
-        ends.stable_end = ends.committed_end;
-    }
+    let ends = partition.ends();
 
     let memory = reserve_read(&routing.node.env, bytes_max as usize);
     let read = Read {

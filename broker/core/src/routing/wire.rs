@@ -55,7 +55,7 @@ pub enum GuardKind {
     Last,
 }
 
-/// The routing decision that sent a publish to a partition. Sent from feature level 3.
+/// The routing decision that sent a publish to a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Routed {
     /// The version of the metadata that the publish was routed by.
@@ -74,7 +74,7 @@ pub struct Item {
     pub guard: Option<Guard>,
     /// The routing decision of a publish, from which the leader detects a changed route.
     pub routed: Option<Routed>,
-    /// Set for a QoS 2 publish that may already be stored. Sent from feature level 3.
+    /// Set for a QoS 2 publish that may already be stored.
     pub(crate) doubt: Option<Doubt>,
 }
 
@@ -92,7 +92,7 @@ pub enum Payload {
         /// The identity under which a QoS 2 publish is stored once.
         qos2: Option<Qos2Id>,
     },
-    /// Publishes that a client sent together. From feature level 2.
+    /// Publishes that a client sent together.
     Burst {
         /// The records, in order.
         records: EncodedRecords,
@@ -246,10 +246,8 @@ impl Encode<Writer> for Item {
         let ack: u8 = match self.ack {
             Ack::None => 0,
             Ack::Written => 1,
-            // This code and `routed` both belong to feature level 3.
             Ack::Unhurried | Ack::Deferrable if self.routed.is_some() => 3,
             Ack::Durable | Ack::Unhurried | Ack::Deferrable => 2,
-            // A session asks for this only from feature level 5.
             Ack::Readable => 4,
         };
         let first = ack | self.doubt.map_or(0, |_| IS_IN_DOUBT);

@@ -4,8 +4,7 @@
 use mainstem_config::{OVERFLOW_TOPIC, TopicConfig};
 use mainstem_env::Env;
 use mainstem_metadata::{
-    ConfigLayers, FeatureLevel, Image, InnerGaps, RouteTarget, Topic, TopicOrigin,
-    mqtt_routes::MqttRoute,
+    ConfigLayers, Image, InnerGaps, RouteTarget, Topic, TopicOrigin, mqtt_routes::MqttRoute,
 };
 use mainstem_record::{Offset, PartitionId};
 use mainstem_tier::{Origin, TopicDescription};
@@ -40,10 +39,11 @@ pub(super) struct Details {
     /// The offsets without records, which a restore must not count.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) gaps: Vec<(PartitionId, InnerGaps)>,
-    /// Whether the Denies on Sparkplug messages apply to the topic. From feature level 6.
+    /// Whether the Denies on Sparkplug messages apply to the topic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) has_sparkplug_metrics: bool,
-    /// Whether the topic has a schema, which a restore loses. `None` below feature level 6.
+    /// Whether the topic has a schema, which a restore loses. `None` in a manifest that was
+    /// written below feature level 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) has_schema: Option<bool>,
 }
@@ -67,8 +67,7 @@ pub(crate) fn describe(image: &Image, topic: &Topic, config: &TopicConfig) -> To
         layers: topic.layers.as_deref().cloned(),
         gaps: image.inner_gaps(topic),
         has_sparkplug_metrics: image.sparkplug_metrics.contains(&topic.id),
-        has_schema: (image.feature_level >= FeatureLevel::V6)
-            .then(|| image.schemas.contains_key(&topic.id)),
+        has_schema: Some(image.schemas.contains_key(&topic.id)),
     };
 
     let mut count = 0;

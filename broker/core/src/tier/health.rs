@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_metadata::{Command, FeatureLevel, Metadata, ProposeError};
+use mainstem_metadata::{Command, Metadata, ProposeError};
 use mainstem_tier::{Key, Marker, MarkerError, StoreError};
 use tokio::sync::watch;
 
@@ -43,7 +43,7 @@ pub enum TierDown {
     /// The store is new.
     #[error(
         "the store is not claimed yet: the controller writes store.json once it has tiered \
-         storage enabled and all nodes are upgraded"
+         storage enabled"
     )]
     Unclaimed,
     /// The store has no marker, and is not new.
@@ -73,11 +73,10 @@ pub(super) struct Health {
     last: watch::Sender<(u64, Result<(), TierDown>)>,
 }
 
-/// The parts of the metadata that change when the store can be claimed, is claimed, or is taken
-/// over by a restore. While the store is down, such a change ends the node's backoff early.
+/// The parts of the metadata that change when the store is claimed, or is taken over by a restore.
+/// While the store is down, such a change ends the node's backoff early.
 #[derive(PartialEq, Eq)]
 struct ClaimSigns {
-    feature_level: FeatureLevel,
     is_marked: bool,
     topics: usize,
 }
@@ -117,7 +116,6 @@ impl ClaimSigns {
     fn of(metadata: &Metadata) -> Self {
         let image = metadata.image();
         Self {
-            feature_level: image.feature_level,
             is_marked: image.tier.store_marked,
             topics: image.topics.len(),
         }
@@ -203,8 +201,7 @@ impl Tier {
         // A deposed controller must not treat a store as new that the next controller has claimed.
         self.metadata.barrier().await.map_err(unclaimed)?;
         let image = self.metadata.image();
-        let note = Command::MarkTierStore;
-        if image.tier.store_marked || note.feature_level() > image.feature_level {
+        if image.tier.store_marked {
             return self.probe().await;
         }
 
@@ -219,6 +216,7 @@ impl Tier {
         // Another cluster may have written a marker at the same time.
         match self.read_marker().await? {
             Some(marker) if marker.cluster_id == image.cluster_id => {
+                let note = Command::MarkTierStore;
                 self.metadata.propose(note).await.map_err(unclaimed)?;
                 Ok(())
             }

@@ -1,4 +1,4 @@
-//! Asks another node to check the store. Nodes send this call from feature level 2.
+//! Asks another node to check the store.
 //!
 //! ```text
 //! TIER_CHECK call   version, the metadata version to wait for (u64), a key or empty text   -> version

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
-    ApplyError, Command, ConfigLayers, FeatureLevel, Image, MIN_INSYNC_CONFIG, NewSegment,
-    PRESENCE_TOPIC, ProposeError, SegmentFlush, Topic, TopicOrigin,
+    ApplyError, Command, ConfigLayers, Image, MIN_INSYNC_CONFIG, NewSegment, PRESENCE_TOPIC,
+    ProposeError, SegmentFlush, Topic, TopicOrigin,
 };
 use mainstem_record::{BrokerId, TopicId};
 use mainstem_replication::NewPartitions;
@@ -173,17 +173,12 @@ impl TopicAdmin {
                 .entry(MIN_INSYNC_CONFIG.to_owned())
                 .or_insert(min_insync);
         }
-        if !new.configs.contains_key(REMOTE_STORAGE)
-            && self.config_admin.tiers_new_topic(image, new)
-        {
+        if !new.configs.contains_key(REMOTE_STORAGE) && self.config_admin.tiers_new_topic(new) {
             layers
                 .chosen
                 .insert(REMOTE_STORAGE.to_owned(), "true".to_owned());
         }
 
-        if image.feature_level < FeatureLevel::V5 {
-            return ConfigLayers::split(layers.merged(), |_, _| false);
-        }
         layers
     }
 

@@ -248,7 +248,7 @@ impl TopicAdmin {
             let message = format!("topic '{}' already exists", request.name);
             return Err(TopicError::new(ErrorCode::TopicAlreadyExists, message));
         }
-        let configs = checked_configs(&image, &request.configs)?;
+        let configs = checked_configs(&request.configs)?;
         let (partitions, replicas) = self.check_shape(&image, &request)?;
         let new = NewTopic {
             name: request.name,
@@ -496,7 +496,6 @@ fn check_assigned(
 /// Validates the configs of a new topic: every key must be known, and every value must be non-null
 /// and legal.
 fn checked_configs(
-    image: &Image,
     configs: &[(String, Option<String>)],
 ) -> Result<BTreeMap<String, String>, TopicError> {
     let mut checked = BTreeMap::new();
@@ -508,6 +507,5 @@ fn checked_configs(
         checked.insert(name.clone(), value.clone());
     }
     validate::check_values(&checked)?;
-    validate::check_feature_level(image, &checked)?;
     Ok(checked)
 }

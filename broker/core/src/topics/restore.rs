@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
-    ApplyError, Command, FeatureLevel, Image, MIN_INSYNC_CONFIG, ProposeError, RestoredPartition,
+    ApplyError, Command, FeatureLevel, MIN_INSYNC_CONFIG, ProposeError, RestoredPartition,
     RestoredSegment, RestoredTopic, TierRecord,
 };
 use mainstem_record::{LeaderEpoch, Offset};
@@ -85,17 +85,13 @@ impl OffsetGap {
     /// Checks the gap that a request asks for, if any.
     ///
     /// # Errors
-    /// The gap is too large, or the cluster is below feature level 5.
-    pub fn checked(asked: Option<u64>, image: &Image) -> Result<Option<Self>, TopicError> {
-        let message = match asked {
-            Some(gap) if gap > Self::MAX => format!("--offset-gap must be at most {}", Self::MAX),
-            Some(_) if image.feature_level < FeatureLevel::V5 => {
-                "--offset-gap needs feature level 5: upgrade all nodes, and let none hold the level"
-                    .to_owned()
-            }
-            _ => return Ok(asked.map(|gap| Self(gap.cast_signed()))),
-        };
-        Err(TopicError::new(ErrorCode::InvalidRequest, message))
+    /// The gap is too large.
+    pub fn checked(asked: Option<u64>) -> Result<Option<Self>, TopicError> {
+        if asked.is_some_and(|gap| gap > Self::MAX) {
+            let message = format!("--offset-gap must be at most {}", Self::MAX);
+            return Err(TopicError::new(ErrorCode::InvalidRequest, message));
+        }
+        Ok(asked.map(|gap| Self(gap.cast_signed())))
     }
 
     /// Returns the offset at which a partition continues whose records end at `records_end`.
@@ -161,17 +157,7 @@ impl TopicAdmin {
             topic.configs.insert(name, min_insync);
         }
 
-        let has_level_5 = self.node.image().feature_level >= FeatureLevel::V5;
-        if !has_level_5 {
-            topic.layers = None;
-        }
-        if self.node.image().feature_level < FeatureLevel::V6
-            && let Some(layers) = &mut topic.layers
-        {
-            layers.reset.clear();
-        }
-
-        let has_level_8 = has_level_5 && self.node.image().feature_level >= FeatureLevel::V8;
+        let has_level_8 = self.node.image().feature_level >= FeatureLevel::V8;
         let restored_ms = has_level_8.then(|| self.node.env.wall_ms());
 
         for attempt in 1.. {
@@ -186,7 +172,7 @@ impl TopicAdmin {
                     log_start: history.log_start,
                     tier: history.tier.clone(),
                     sealed: history.sealed.clone(),
-                    records_end: has_level_5.then_some(history.records_end),
+                    records_end: Some(history.records_end),
                     restored_ms,
                 });
             topic.partitions = placed.collect();

@@ -39,7 +39,6 @@ impl Groups {
         request: ConsumerHeartbeat,
     ) -> BoxFuture<'a, Result<ConsumerHeartbeatAnswer, GroupError>> {
         Box::pin(async move {
-            self.check_consumer_protocol()?;
             let id = request.group.clone();
             let permit = self.authorize_member(caller, &id, request.topics.as_deref())?;
             request.check(&self.coordinator.config.consumer_assignors)?;
@@ -177,7 +176,6 @@ impl Groups {
         caller: &Caller,
         group: &str,
     ) -> Result<DescribedConsumerGroup, GroupError> {
-        self.check_consumer_protocol()?;
         self.describe_members(caller, group, false).await
     }
 
@@ -204,17 +202,6 @@ impl Groups {
             }
         }
         Ok(described)
-    }
-
-    /// Fails until all nodes support the consumer protocol, as Kafka does when the protocol is
-    /// disabled.
-    pub fn check_consumer_protocol(&self) -> Result<(), GroupError> {
-        if self.coordinator.world.catalog().has_consumer_groups() {
-            return Ok(());
-        }
-        let message = "the consumer protocol needs all nodes of the cluster to be upgraded: until \
-                       then, use group.protocol=classic";
-        Err(GroupError::new(ErrorCode::UnsupportedVersion, message))
     }
 }
 

@@ -104,7 +104,6 @@ impl Groups {
         request: ShareHeartbeat,
     ) -> BoxFuture<'a, Result<ConsumerHeartbeatAnswer, GroupError>> {
         Box::pin(async move {
-            self.check_share_groups()?;
             let id = request.group.clone();
             let permit = self.authorize_member(caller, &id, request.topics.as_deref())?;
             let request = request.checked()?;
@@ -118,7 +117,6 @@ impl Groups {
         caller: &Caller,
         group: &str,
     ) -> Result<DescribedConsumerGroup, GroupError> {
-        self.check_share_groups()?;
         self.describe_members(caller, group, true).await
     }
 
@@ -139,7 +137,6 @@ impl Groups {
         Box::pin(async move {
             let coordinator = &self.coordinator;
             let rights = self.rights(caller);
-            self.check_share_groups()?;
             let permit = rights.group(op::Describe, id)?;
             coordinator.check_request(id)?;
             let mut offsets = BTreeMap::new();
@@ -172,7 +169,6 @@ impl Groups {
         Box::pin(async move {
             let coordinator = &self.coordinator;
             let rights = self.rights(caller);
-            self.check_share_groups()?;
             let permit = rights.group(op::Read, id)?;
             coordinator.check_request(id)?;
 
@@ -215,7 +211,6 @@ impl Groups {
         Box::pin(async move {
             let coordinator = &self.coordinator;
             let rights = self.rights(caller);
-            self.check_share_groups()?;
             let permit = rights.group(op::Delete, id)?;
             coordinator.check_request(id)?;
             let group = coordinator
@@ -245,15 +240,6 @@ impl Groups {
             });
             Ok(results.collect())
         })
-    }
-
-    /// Fails until all nodes support share groups, as Kafka does when share groups are disabled.
-    fn check_share_groups(&self) -> Result<(), GroupError> {
-        if self.coordinator.world.catalog().has_share_groups() {
-            return Ok(());
-        }
-        let message = "share groups need all nodes of the cluster to be upgraded";
-        Err(GroupError::new(ErrorCode::UnsupportedVersion, message))
     }
 }
 

@@ -6,10 +6,9 @@ use std::{ops::Range, sync::Arc};
 use mainstem_broker_core::{
     ErrorCode,
     coordinator::{InternalTopic, StateLog},
-    topics::configs::share::has_share_groups,
 };
 use mainstem_env::BoxFuture;
-use mainstem_metadata::{FeatureLevel, Image};
+use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId, TopicId};
 use tokio::sync::watch;
 
@@ -33,10 +32,6 @@ pub(crate) trait Catalog: Send + Sync {
     fn name(&self, topic: TopicId) -> Option<&str>;
     /// A config that was set for this group.
     fn group_config(&self, group: &str, name: &str) -> Option<&str>;
-    /// Whether every node can read the records of consumer groups.
-    fn has_consumer_groups(&self) -> bool;
-    /// Whether every node can read the records of share groups.
-    fn has_share_groups(&self) -> bool;
     /// Counts the offsets of `range` that lie neither below the partition's log start nor in a gap.
     fn count_offsets(&self, partition: PartitionId, range: Range<Offset>) -> i64;
 }
@@ -99,14 +94,6 @@ impl Catalog for Image {
 
     fn group_config(&self, group: &str, name: &str) -> Option<&str> {
         Self::group_config(self, group, name)
-    }
-
-    fn has_consumer_groups(&self) -> bool {
-        self.feature_level >= FeatureLevel::V2
-    }
-
-    fn has_share_groups(&self) -> bool {
-        has_share_groups(self)
     }
 
     fn count_offsets(&self, partition: PartitionId, range: Range<Offset>) -> i64 {

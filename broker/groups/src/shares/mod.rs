@@ -36,10 +36,8 @@ use std::{
 };
 
 use mainstem_broker_core::{
-    BrokerError, Caller, Core, ErrorCode,
-    rights::op,
-    share::MemberId,
-    topics::configs::share::{ShareSettings, has_share_groups},
+    BrokerError, Caller, Core, ErrorCode, rights::op, share::MemberId,
+    topics::configs::share::ShareSettings,
 };
 use mainstem_record::{BrokerId, PartitionId};
 use parking_lot::Mutex;
@@ -141,9 +139,6 @@ impl Shares {
     ) -> Result<ShareSettings, ErrorCode> {
         let core = &self.0.core;
         let image = self.0.core.image();
-        if !has_share_groups(&image) {
-            return Err(ErrorCode::UnsupportedVersion);
-        }
         let opens_unnamed = request.group.is_empty() && request.epoch == ShareSession::OPEN;
         if opens_unnamed || request.group.len() > Self::GROUP_ID_BYTES_MAX {
             return Err(ErrorCode::InvalidRequest);

@@ -157,12 +157,9 @@ impl Transactions {
         };
         let check = |_, ()| {
             if producer.id.0 < 0 || producer.epoch.0 < 0 {
-                Err(ErrorCode::InvalidRequest)
-            } else if self.is_enabled() {
-                Ok(())
-            } else {
-                Err(ErrorCode::UnsupportedForMessageFormat)
+                return Err(ErrorCode::InvalidRequest);
             }
+            Ok(())
         };
         let partitions: Vec<_> = partitions.iter().map(|id| (*id, ())).collect();
         let codes = self.shared.markers.write(marker, &partitions, check).await;

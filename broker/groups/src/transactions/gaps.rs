@@ -5,7 +5,7 @@
 //! position.
 
 use mainstem_broker_core::{Core, ErrorCode};
-use mainstem_metadata::{FeatureLevel, PartitionRecord, SegmentState};
+use mainstem_metadata::{PartitionRecord, SegmentState};
 use mainstem_record::{Offset, PartitionId, UNCLEAN_GAP};
 
 use super::{
@@ -30,7 +30,7 @@ impl Coordinator {
             record => Ok(record),
         };
 
-        if next.status == Status::Ongoing && image.feature_level >= FeatureLevel::V3 {
+        if next.status == Status::Ongoing {
             let is_new =
                 |id: &PartitionId| before.is_none_or(|state| !state.partitions.contains(*id));
             // A gap in the coordinator's own log may have removed the record that added a

@@ -23,7 +23,6 @@ use mainstem_broker_core::{
     transaction::TransactionMarker,
 };
 use mainstem_env::BoxFuture;
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{BrokerId, LeaderEpoch, Member, PartitionId, ProducerId};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
@@ -56,7 +55,7 @@ pub(super) struct MarkerCall {
 pub(super) struct Marked {
     /// One code for each partition of the call.
     pub(super) codes: Vec<ErrorCode>,
-    /// The spans in the partitions where the transaction was open. From feature level 3.
+    /// The spans in the partitions where the transaction was open.
     pub(super) spans: Vec<(PartitionId, Span)>,
 }
 
@@ -284,7 +283,7 @@ impl Markers {
         } else {
             producer.last_offset
         };
-        (self.core.image().feature_level >= FeatureLevel::V3).then_some(Span { first, last })
+        Some(Span { first, last })
     }
 
     /// Appends the marker to partitions that this node leads, each right after its `check`, and

@@ -45,7 +45,6 @@ use mainstem_broker_core::{
 };
 use mainstem_env::BoxFuture;
 use mainstem_log::VerificationGuard;
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex, partition_for_key};
 
 pub use self::{
@@ -60,10 +59,6 @@ use self::{
     metrics::Metrics,
 };
 use crate::{Groups, groups::OFFSETS_TOPIC};
-
-/// The error below feature level 2. Clients treat this error as fatal, so the application does not
-/// wait for a coordinator that never comes.
-const NOT_ENABLED: ErrorCode = ErrorCode::TransactionalIdAuthorizationFailed;
 
 /// The transactions that this node coordinates. Cheap to clone.
 #[derive(Clone)]
@@ -184,11 +179,6 @@ impl Transactions {
 
     pub(crate) fn groups(&self) -> &Groups {
         &self.shared.markers.groups
-    }
-
-    /// Whether all nodes of the cluster support transactions.
-    pub fn is_enabled(&self) -> bool {
-        self.shared.is_enabled()
     }
 
     /// Returns the broker that coordinates `id`. Any node can answer FindCoordinator this way. The
@@ -354,18 +344,11 @@ impl Transactions {
 // === impl TransactionService ===
 
 impl TransactionService {
-    fn is_enabled(&self) -> bool {
-        self.core.image().feature_level >= FeatureLevel::V2
-    }
-
     /// Returns the coordinator, which starts on first use. Fails with NOT_COORDINATOR while this
     /// node does not know the topic.
     fn coordinator(&self) -> Result<&Arc<Coordinator>, ErrorCode> {
         if let Some(coordinator) = self.coordinator.get() {
             return Ok(coordinator);
-        }
-        if !self.is_enabled() {
-            return Err(NOT_ENABLED);
         }
 
         let log = InternalTopic::find(&self.core, STATE_TOPIC).ok_or(ErrorCode::NotCoordinator)?;

@@ -11,7 +11,6 @@ use mainstem_broker_core::{
     transaction::{STATE_TOPIC, TransactionMarker},
 };
 use mainstem_log::{Partition, ProducerSnapshot};
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId, ProducerId};
 
 use super::{
@@ -167,13 +166,9 @@ impl TransactionService {
     }
 
     /// Asks every coordinator about an orphan, because a partition does not know the transactional
-    /// id. Returns `None` if no coordinator knows the producer, or the feature level is too low to
-    /// ask.
+    /// id. Returns `None` if no coordinator knows the producer.
     async fn ask_coordinators(&self, orphan: Orphan) -> Result<Option<Found>, ErrorCode> {
         let image = self.core.image();
-        if image.feature_level < FeatureLevel::V3 {
-            return Ok(None);
-        }
         let Some(topic) = image.topic(STATE_TOPIC).filter(|topic| topic.internal) else {
             return Ok(None);
         };

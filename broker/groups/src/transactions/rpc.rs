@@ -8,7 +8,7 @@
 //!                    version, 3, partition, producer, first offset                 -> version, code, id and fate
 //! ```
 //!
-//! Kind 3, and the spans (partition, first and last offset), exist from feature level 3.
+//! A span is a partition, with a first and a last offset.
 
 use std::{
     sync::{Arc, Weak},

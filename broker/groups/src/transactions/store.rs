@@ -108,7 +108,7 @@ pub(super) fn value(state: &TransactionState) -> Result<Bytes, FormatError> {
     Ok(out.finish())
 }
 
-/// Encodes the ended transactions. Returns `None` if there are none, as below feature level 3.
+/// Encodes the ended transactions. Returns `None` if there are none.
 fn encode_ended(ended: &Ended) -> Result<Option<Vec<u8>>, FormatError> {
     if ended.0.is_empty() {
         return Ok(None);
@@ -139,7 +139,7 @@ fn decode_ended(reader: &mut Reader<'_>) -> Result<Ended, FormatError> {
     Ok(Ended(Arc::new(ended)))
 }
 
-/// Encodes the base offsets. Returns `None` if there are none, as below feature level 3.
+/// Encodes the base offsets. Returns `None` if there are none.
 fn encode_bases(bases: &BTreeMap<PartitionId, Offset>) -> Result<Option<Vec<u8>>, FormatError> {
     if bases.is_empty() {
         return Ok(None);

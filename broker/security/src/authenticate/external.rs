@@ -5,7 +5,6 @@ use std::sync::{Arc, atomic::Ordering};
 
 use mainstem_broker_core::{Caller, LoginRights, Protocol};
 use mainstem_env::BoxFuture;
-use mainstem_metadata::FeatureLevel;
 
 use super::{
     Authenticator, Failure, Login, LoginError,
@@ -204,7 +203,7 @@ impl Authenticator {
 
         Ok(Login {
             expires_at_ms,
-            rights: self.storable(Some(Arc::new(rights)))?,
+            rights: Some(Arc::new(rights)),
             is_of_service: true,
             client_id,
             ..user
@@ -227,19 +226,6 @@ impl Authenticator {
                 topic = ?rule.topic,
                 "an allow with eq fills no placeholder; remove eq from the login's rule to fill it"
             );
-        }
-    }
-
-    /// Rejects login rights below feature level 3, where a node of an earlier release would drop a
-    /// session's rights, including the denials.
-    pub(super) fn storable(
-        &self,
-        rights: Option<Arc<LoginRights>>,
-    ) -> Result<Option<Arc<LoginRights>>, Failure> {
-        if rights.is_some() && self.0.core.image().feature_level < FeatureLevel::V3 {
-            Err(Failure::FeatureLevel)
-        } else {
-            Ok(rights)
         }
     }
 }

@@ -38,8 +38,6 @@ pub(super) enum Failure {
     ServiceFailed,
     /// The login timed out before the call to the login service ended.
     ServiceSlow,
-    /// The login has rights, which the cluster cannot store yet.
-    FeatureLevel,
     QueueFull,
     UsersNotLoaded,
 }
@@ -73,7 +71,6 @@ impl Failure {
             Self::DeniedByService => "denied_by_service",
             Self::ServiceFailed => "service_failed",
             Self::ServiceSlow => "service_slow",
-            Self::FeatureLevel => "feature_level_too_low",
             Self::QueueFull => "queue_full",
             Self::UsersNotLoaded => "users_not_loaded",
         }
@@ -83,7 +80,7 @@ impl Failure {
     pub(super) fn error(self) -> LoginError {
         match self {
             Self::QueueFull | Self::UsersNotLoaded | Self::JwksNotLoaded => LoginError::Busy,
-            Self::ServiceFailed | Self::ServiceSlow | Self::FeatureLevel => LoginError::Unavailable,
+            Self::ServiceFailed | Self::ServiceSlow => LoginError::Unavailable,
             _ => LoginError::BadCredentials,
         }
     }

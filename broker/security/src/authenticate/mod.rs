@@ -100,8 +100,7 @@ pub enum LoginError {
     /// client should try again.
     #[error("too many logins are waiting")]
     Busy,
-    /// The login service gave no usable answer. Or the login comes from the service or has rights,
-    /// and the cluster is below feature level 3. The client should try again.
+    /// The login service gave no usable answer. The client should try again.
     #[error("the login cannot be checked now")]
     Unavailable,
 }
@@ -349,7 +348,7 @@ impl Authenticator {
 
         Ok(Login {
             expires_at_ms,
-            rights: self.storable(rights.unless_empty())?,
+            rights: rights.unless_empty(),
             ..login
         })
     }

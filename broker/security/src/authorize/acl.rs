@@ -116,12 +116,6 @@ pub(super) fn filter_of(acl: &Acl) -> Option<&str> {
     (acl.resource == ResourceType::Topic).then_some(filter)
 }
 
-/// Whether a level of the rule mixes a placeholder with text. Nodes below feature level 3 would
-/// ignore such a rule.
-pub(super) fn has_mixed_level(acl: &Acl) -> bool {
-    filter_of(acl).is_some_and(|text| text.split('/').any(filter::is_mixed))
-}
-
 /// Whether `acl` applies to every resource of its type.
 pub(super) fn is_on_all(acl: &Acl) -> bool {
     acl.pattern == PatternType::Literal && acl.name == WILDCARD

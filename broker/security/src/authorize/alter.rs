@@ -7,7 +7,7 @@ use mainstem_broker_core::{
     rights::{MayAlterCluster, op},
 };
 use mainstem_env::BoxFuture;
-use mainstem_metadata::{Command, FeatureLevel, apply::ACLS_MAX};
+use mainstem_metadata::{Command, apply::ACLS_MAX};
 use tokio::sync::oneshot;
 
 use super::{
@@ -73,11 +73,6 @@ impl Authorizer {
             // An ACL that this node still has may have been deleted through another.
             self.0.core.metadata.barrier().await?;
             let image = self.0.core.image();
-            if image.feature_level < FeatureLevel::V3 && acls.iter().any(acl::has_mixed_level) {
-                return Err(invalid(
-                    "%u and %c must fill a level until the cluster is at feature level 3",
-                ));
-            }
 
             let stored = &image.security.acls;
             let new: BTreeSet<_> = acls

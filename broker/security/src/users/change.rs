@@ -19,7 +19,6 @@ use zeroize::Zeroizing;
 use super::{
     ImportedUser, NewPassword, ScramChange, Users,
     credential::{Credentials, generate_password},
-    imported::ImportedHash,
     passwords::{ClearPassword, KeepPeriod},
     record::Record,
     store::{Decision, Store},
@@ -395,19 +394,6 @@ impl Users {
         self.0.core.node.to_the_end("change user", changing).await
     }
 
-    /// Checks that every node can verify the hash of `user`.
-    ///
-    /// # Errors
-    /// `InvalidRequest` if the kind of hash needs a higher feature level.
-    pub fn check_level(&self, user: &ImportedUser) -> Result<(), AdminError> {
-        let level = self.0.core.image().feature_level;
-        if level >= FeatureLevel::V3 || ImportedHash::is_of_level_2(&user.hash) {
-            return Ok(());
-        }
-        let reason = "EMQX's hashes, and bcrypt and PBKDF2$sha512$ hashes need feature level 3";
-        Err(invalid(reason.to_owned()))
-    }
-
     /// Validates an import, and returns the edit for each name.
     fn check_import(
         &self,
@@ -419,7 +405,6 @@ impl Users {
             user.check()
                 .map_err(|reason| invalid(format!("user {number} of the import: {reason}")))?;
             self.check_right(caller, &user.name)?;
-            self.check_level(user)?;
             if !names.insert(&user.name) {
                 return Err(invalid(format!("user {} is listed twice", user.name)));
             }

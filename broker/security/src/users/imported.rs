@@ -205,13 +205,6 @@ impl ImportedHash {
         })
     }
 
-    /// Whether nodes below feature level 3 can verify the well-formed hash `text`.
-    pub(super) fn is_of_level_2(text: &str) -> bool {
-        ["$6$", "$7$", "$argon2id$"]
-            .into_iter()
-            .any(|prefix| text.starts_with(prefix))
-    }
-
     /// Whether the hash has a salt that cannot be guessed cheaply.
     pub(super) fn is_salted(&self) -> bool {
         matches!(self.function, Function::Bcrypt(_)) || self.salt.len() >= SECRET_SALT_BYTES_MIN

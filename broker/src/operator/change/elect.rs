@@ -41,7 +41,7 @@ impl Operator {
         // The audit event comes first, because an interrupted election may still take effect.
         self.audit(caller, operation, Resource::Cluster);
         let give_up = core.env.sleep(ELECTION_WAIT);
-        let outcomes = Box::pin(core.cluster_admin.elect_leaders(election, &ids, give_up)).await?;
+        let outcomes = Box::pin(core.cluster_admin.elect_leaders(election, &ids, give_up)).await;
 
         let mut elected = 0;
         let mut failures = Vec::new();

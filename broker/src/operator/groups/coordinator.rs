@@ -264,8 +264,6 @@ impl Operator {
             return Ok((group, members.collect()));
         }
 
-        let is_supported = groups.check_consumer_protocol();
-        is_supported.map_err(|_| ErrorCode::GroupIdNotFound)?;
         let (kind, described) = if groups.is_share_group(id) {
             (SHARE, groups.describe_share_group(caller, id).await)
         } else {

@@ -25,7 +25,7 @@ use std::{
 };
 
 use mainstem_metadata::{
-    AssignmentAction, AssignmentChange, BeginSeal, Broker, Command, DiskFault, FeatureLevel, Image,
+    AssignmentAction, AssignmentChange, BeginSeal, Broker, Command, DiskFault, Image,
     PartitionRecord, SealReason, SegmentRecord, SegmentState, Sideline, Topic,
 };
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
@@ -102,7 +102,6 @@ pub(crate) struct Moves {
 #[derive(PartialEq)]
 struct Conditions {
     brokers: Vec<Broker>,
-    feature_level: FeatureLevel,
     overdue: BTreeSet<BrokerId>,
 }
 
@@ -176,7 +175,7 @@ impl Moves {
         } else {
             self.balancing.interval
         };
-        if is_quiet && has_placed_orders(image) && now >= since + wait {
+        if is_quiet && now >= since + wait {
             commands.extend(self.balance(image, brokers, now));
         }
 
@@ -230,7 +229,6 @@ impl Moves {
         let ids = std::mem::take(&mut self.unchecked);
         let conditions = Some(Conditions {
             brokers: image.brokers.values().cloned().collect(),
-            feature_level: image.feature_level,
             overdue: brokers.overdue.clone(),
         });
 
@@ -313,11 +311,7 @@ impl Moves {
                 }
             }
 
-            let replicas: Vec<BrokerId> = if has_placed_orders(image) {
-                placed.replicas.iter().map(|member| member.broker).collect()
-            } else {
-                Vec::new()
-            };
+            let replicas = placed.replicas.iter().map(|member| member.broker).collect();
             self.order(image, id, replicas, None);
         }
     }
@@ -414,11 +408,6 @@ impl Moves {
         }
         orders
     }
-}
-
-/// Returns whether every node can read roll orders that place the next segment.
-fn has_placed_orders(image: &Image) -> bool {
-    image.feature_level >= FeatureLevel::V2
 }
 
 /// Returns seals for the segments that their leaders may not roll, and that other brokers could
@@ -525,9 +514,6 @@ impl PlacementTarget<'_> {
         }
         if replicas.len() < wanted.min(self.healthy.len()) {
             return true;
-        }
-        if !has_placed_orders(self.image) {
-            return false;
         }
 
         let is_spare = |id: &BrokerId| self.healthy.contains(id) && !replicas.contains(id);

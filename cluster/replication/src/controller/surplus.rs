@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use mainstem_metadata::{
-    AssignmentAction, AssignmentChange, Command, FeatureLevel, Image, PartitionRecord,
-    SegmentRecord, SurplusCopy, Topic,
+    AssignmentAction, AssignmentChange, Command, Image, PartitionRecord, SegmentRecord,
+    SurplusCopy, Topic,
 };
 use mainstem_record::{BrokerId, PartitionId};
 
@@ -40,7 +40,7 @@ impl Surplus {
 
     /// Checks the pending partitions if a check is due, and returns the commands to propose.
     pub(crate) fn look(&mut self, image: &Arc<Image>, now: Duration) -> Vec<Command> {
-        if now < self.looked + PAUSE || image.feature_level < FeatureLevel::V2 {
+        if now < self.looked + PAUSE {
             return Vec::new();
         }
         self.looked = now;

@@ -10,7 +10,7 @@ use std::{
 use mainstem_config::Config;
 use mainstem_env::metric;
 use mainstem_log::IoCounts;
-use mainstem_metadata::{Command, DiskFault, DiskState, FeatureLevel};
+use mainstem_metadata::{Command, DiskFault, DiskState};
 use prometheus::{IntGaugeVec, Registry};
 use tokio::sync::watch;
 
@@ -153,8 +153,7 @@ impl Host {
             let recorded = image.brokers.get(&member.broker);
             // A failed store would never show the change. Such a node sends no heartbeats, and is
             // fenced.
-            let is_wanted = image.feature_level >= FeatureLevel::V3
-                && !self.metadata().health().store_failed
+            let is_wanted = !self.metadata().health().store_failed
                 && image.brokers.len() > 1
                 && image.is_current(member)
                 && recorded.is_some_and(|broker| broker.disk != disk);

@@ -15,9 +15,7 @@
 use std::{sync::Arc, time::Duration};
 
 use mainstem_log::PartitionError;
-use mainstem_metadata::{
-    BeginSeal, EvictReplica, FeatureLevel, ProposeError, SegmentRecord, SegmentState,
-};
+use mainstem_metadata::{BeginSeal, EvictReplica, ProposeError, SegmentRecord, SegmentState};
 use mainstem_record::{Member, Offset, PartitionId, SegmentId};
 
 use super::{Host, Hosted};
@@ -218,7 +216,7 @@ impl Host {
         let hosted = self.hosted(id).filter(|hosted| hosted.is_damaged)?;
         let open = self.sealing(id, segment)?;
         let last = hosted.log().last_segment()?;
-        if last.id != segment || self.image().feature_level < FeatureLevel::V3 {
+        if last.id != segment {
             return None;
         }
 
@@ -259,7 +257,6 @@ impl Host {
             .is_some_and(Replica::is_fenced);
         let may_replace = !is_fenced
             && hosted.log().last_segment().map(|last| last.id) == Some(segment)
-            && self.image().feature_level >= FeatureLevel::V3
             && self.is_repair_due(&hosted)
             && !self.has_disk_fault();
         if !may_replace || !self.inner.asked.lock().insert((REPLACING, segment)) {

@@ -5,9 +5,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use mainstem_log::{LogError, OnLoss, OpenOptions, Partition, PartitionError, PartitionSpec};
-use mainstem_metadata::{
-    Command, FeatureLevel, Image, PartitionRecord, ProposeError, SegmentFlush,
-};
+use mainstem_metadata::{Command, Image, PartitionRecord, ProposeError, SegmentFlush};
 use mainstem_record::{Member, PartitionId, SegmentId};
 
 use super::{Host, spec};
@@ -53,10 +51,9 @@ impl Host {
             has_other_copy: spec::follows_remote_segment(image, record, self.me()),
             ..OpenOptions::default()
         };
-        let inherited = record.active().filter(|open| {
-            image.feature_level >= FeatureLevel::V3
-                && self.inner.inherited.lock().contains(&open.id)
-        });
+        let inherited = record
+            .active()
+            .filter(|open| self.inner.inherited.lock().contains(&open.id));
         let Some(open) = inherited else {
             return Ok(log.open_partition(spec, options).await?);
         };

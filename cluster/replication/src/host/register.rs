@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_metadata::{
-    Applied, ApplyError, BrokerAttributes, Command, Endpoint, FeatureLevel, IncarnationFile,
-    MIN_INSYNC_CONFIG, Metadata, ProposeError, Roles,
+    Applied, ApplyError, BrokerAttributes, Command, Endpoint, IncarnationFile, MIN_INSYNC_CONFIG,
+    Metadata, ProposeError, Roles,
 };
 use mainstem_record::{BrokerId, Member};
 use uuid::Uuid;
@@ -42,12 +42,9 @@ impl Registration<'_> {
         self,
     ) -> Result<(Member, IncarnationFile, bool), ReplicationError> {
         let broker = BrokerId(self.config.node_id);
-        let mut incarnation_file = IncarnationFile::load(self.env, &self.config.data_dir).await?;
-        // A node that is held at a lower level may be downgraded to a release for which a recorded
-        // mount would void the proof.
-        if self.config.cluster.feature_level_max >= FeatureLevel::V4.0 {
-            incarnation_file = incarnation_file.noting_mount();
-        }
+        let incarnation_file = IncarnationFile::load(self.env, &self.config.data_dir)
+            .await?
+            .noting_mount();
 
         // The request is repeated with the same id until it has a result, so that it takes effect
         // only once (R1).
@@ -154,7 +151,7 @@ impl Registration<'_> {
 
 impl Host {
     /// Records this node's attributes in the metadata, unless they are already recorded. Returns
-    /// false if the caller should retry: below feature level 2, or without a metadata leader.
+    /// false if the caller should retry, because there is no metadata leader.
     pub(crate) async fn report(&self, attributes: &BrokerAttributes) -> bool {
         let image = self.image();
         let member = self.me();
@@ -163,9 +160,6 @@ impl Host {
             broker.attributes == *attributes || broker.roles.gateway || broker.lost
         }) {
             return true;
-        }
-        if image.feature_level < FeatureLevel::V2 {
-            return false;
         }
         let attributes = attributes.clone();
         let command = Command::SetBrokerAttributes { member, attributes };

@@ -2,18 +2,14 @@
 //! after a power cut (R51).
 
 use mainstem_log::Partition;
-use mainstem_metadata::{
-    Command, FeatureLevel, PartitionRecord, Reservation, SegmentRecord, Topic,
-};
+use mainstem_metadata::{Command, PartitionRecord, Reservation, SegmentRecord, Topic};
 
 use super::{Host, Hosted, loss::NotOpened};
 
 impl Host {
     /// Proposes a reservation that the log has asked for. The log asks again while it gets none.
     pub(super) fn reserve(&self, reservation: Reservation) {
-        if self.image().feature_level >= FeatureLevel::V5 {
-            self.inner.proposals.reserve(reservation);
-        }
+        self.inner.proposals.reserve(reservation);
     }
 
     /// Passes the committed reservation of the open segment to the log.

@@ -56,7 +56,7 @@ impl Ends {
 ///
 /// An answer whose leo is the segment's base, below its certificate, is a damage report (R50): the
 /// replica's log reached the certificate, and the file has lost records since. Such a report
-/// certifies nothing. A controller of release 0.6.0 or older ignores it.
+/// certifies nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FenceAnswer {
     pub segment: SegmentId,

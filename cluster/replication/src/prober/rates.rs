@@ -4,7 +4,6 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
-use mainstem_metadata::{FeatureLevel, Image};
 use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
 use mainstem_record::BrokerId;
 
@@ -26,11 +25,7 @@ pub(super) struct RatesService(pub(super) Controller);
 
 impl Prober {
     /// Takes the measurements of one round.
-    pub(super) fn measure_lines(self: &Arc<Self>, image: &Image) {
-        if image.feature_level < FeatureLevel::V5 {
-            return;
-        }
-
+    pub(super) fn measure_lines(self: &Arc<Self>) {
         let host = &self.contact.host;
         let totals = self.peers.received_bytes();
         let mut meter = self.meter.lock();
@@ -59,7 +54,7 @@ impl Prober {
 
     async fn send_rates(self: Arc<Self>, to: BrokerId, rates: LineRates) {
         let timeout = self.patience / 2;
-        // The next round sends newer rates, and a controller of release 0.5.0 takes none.
+        // The next round sends newer rates.
         let _ = self
             .peers
             .call(to, Service::LINE_RATES, rates.encode(), timeout)

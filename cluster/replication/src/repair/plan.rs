@@ -21,8 +21,8 @@ use std::{
 
 use mainstem_log::{DamageKind, SegmentInfo};
 use mainstem_metadata::{
-    Complete, DiskFault, FeatureLevel, Image, PartitionRecord, RemoveCopy, SegmentCopy,
-    SegmentRecord, SegmentState, Topic,
+    Complete, DiskFault, Image, PartitionRecord, RemoveCopy, SegmentCopy, SegmentRecord,
+    SegmentState, Topic,
 };
 use mainstem_record::{BrokerId, Member, Offset, PartitionId, SegmentId};
 
@@ -88,7 +88,7 @@ pub(super) struct PartitionView<'a> {
 impl PartitionView<'_> {
     /// Returns the locally corrupt copies that the metadata still counts as sound (R35).
     pub(super) fn newly_corrupt(&self) -> Vec<SegmentCopy> {
-        if self.damaged.is_empty() || self.image.feature_level < FeatureLevel::V3 {
+        if self.damaged.is_empty() {
             return Vec::new();
         }
         let is_counted = |copy: &Complete| copy.member() == self.me && !copy.corrupt;
@@ -200,9 +200,7 @@ impl PartitionView<'_> {
             (true, _) if is_last && damage.is_some() && self.topic.is_tiered() => Some(copy()),
             // The local remains are the only copy.
             (true, _) if is_last => None,
-            (true, false) if !is_replica && image.feature_level >= FeatureLevel::V2 => {
-                Some(RepairStep::Release(segment.id))
-            }
+            (true, false) if !is_replica => Some(RepairStep::Release(segment.id)),
             (true, _) if damage.is_none() => None,
             // The other copies may be corrupt too, or unreachable (R35).
             (true, _) if has_sound_parts => Some(copy()),

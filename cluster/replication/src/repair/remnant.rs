@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use mainstem_log::{Chunk, ReadError, Sought, TimeFound};
-use mainstem_metadata::{FeatureLevel, Image, SegmentRecord, SegmentState};
+use mainstem_metadata::{Image, SegmentRecord, SegmentState};
 use mainstem_record::{BrokerId, Offset, PartitionId, SegmentId};
 
 use super::{
@@ -97,8 +97,7 @@ impl<H: RepairHost> RepairInner<H> {
             Asked::Batches { from, bytes_max } => {
                 match remnant.read(from, bounded(bytes_max)).await.ok()? {
                     Some(chunk) => CopyAnswer::decode(CopyAnswer::encode_chunk(&chunk)).ok(),
-                    None => (image.feature_level >= FeatureLevel::V3)
-                        .then_some(CopyAnswer::Corrupt { end }),
+                    None => Some(CopyAnswer::Corrupt { end }),
                 }
             }
             Asked::Time { from, sought } => {

@@ -8,7 +8,6 @@ use std::{
 use bytes::Bytes;
 use mainstem_env::{BoxFuture, Env};
 use mainstem_log::{CHUNK_BYTES, Partition, Read, ReadError, SegmentInfo};
-use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{Handler, PeerIdentity, Rejection};
 use mainstem_record::{BrokerId, Member, Offset, SegmentId};
 use parking_lot::Mutex;
@@ -192,7 +191,7 @@ impl<H: RepairHost> CopyService<H> {
             return None;
         };
         let is_final = !self.copies.upgrade()?.awaits_rebuild(log.id(), segment);
-        (is_final && self.host.image().feature_level >= FeatureLevel::V3).then_some(end)
+        is_final.then_some(end)
     }
 
     /// Serves the tail of a segment. Both brokers have answered a fence (R24).

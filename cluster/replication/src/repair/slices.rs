@@ -2,7 +2,7 @@
 //!
 //! A chunk of 1 MiB occupies a thin line for far longer than an append should wait. All copies from
 //! one broker therefore share a [`SharedDelayLimit`], which sets the size and the number of the
-//! slices in flight. Below feature level 7, chunks are fetched whole.
+//! slices in flight.
 //!
 //! A segment's summary, producer state, the tail of a fenced segment and the chunks that replace
 //! corrupt ones are not sliced.
@@ -10,14 +10,12 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{BrokerId, PartitionId, SegmentId};
 use parking_lot::Mutex;
 
 use super::{
     RepairHost, RepairInner,
     ask::{AskError, CopyClient},
-    copier::fetch,
 };
 use crate::{
     delay_limit::SharedDelayLimit,
@@ -46,10 +44,6 @@ impl<H: RepairHost> RepairInner<H> {
         number: u32,
         bytes: u64,
     ) -> Result<Bytes, AskError> {
-        if self.host.image().feature_level < FeatureLevel::V7 {
-            return fetch(&self.asker, place, from, number).await;
-        }
-
         let limit = self.delay_limit_of(from);
         let transfer = ChunkTransfer {
             asker: &self.asker,

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use mainstem_metadata::{FeatureLevel, Image, SegmentRecord, SurplusCopy};
+use mainstem_metadata::{Image, SegmentRecord, SurplusCopy};
 use mainstem_record::{BrokerId, PartitionId};
 
 use super::{Repair, RepairHost, ask::TIMEOUT};
@@ -45,7 +45,7 @@ impl<H: RepairHost> Repair<H> {
                     .complete
                     .iter()
                     .all(|complete| complete.broker != copy.broker));
-        if discards_nothing || image.feature_level < FeatureLevel::V3 {
+        if discards_nothing {
             return true;
         }
 

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstem_log::{AppendTicket, Moved, Partition};
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, PartitionName, SegmentId};
 
 use super::Replicas;
@@ -52,10 +51,6 @@ impl Replicas for Host {
         self.learn_hw(id, segment, hw);
     }
 
-    fn may_report_readers(&self) -> bool {
-        self.image().feature_level >= FeatureLevel::V2
-    }
-
     fn follow(
         &self,
         id: PartitionId,
@@ -74,10 +69,6 @@ impl Replicas for Host {
         leo: Offset,
     ) -> Result<Offset, FollowRejection> {
         self.acked(id, segment, follower, leo)
-    }
-
-    fn may_send_slices(&self) -> bool {
-        self.image().feature_level >= FeatureLevel::V7
     }
 
     fn leads(&self, id: PartitionId, segment: SegmentId) -> bool {

@@ -128,8 +128,6 @@ pub(crate) trait Replicas: Clone + Send + Sync + 'static {
     fn written(&self, id: PartitionId, segment: SegmentId) -> Option<Offset>;
     /// Records the high watermark that the leader has sent.
     fn learn_hw(&self, id: PartitionId, segment: SegmentId, hw: Offset);
-    /// Whether the cluster's feature level allows [`crate::wire::FollowerSays::Readers`].
-    fn may_report_readers(&self) -> bool;
 
     /// Handles a Follow on the leader, and returns the log to read from and the high watermark.
     fn follow(
@@ -147,8 +145,6 @@ pub(crate) trait Replicas: Clone + Send + Sync + 'static {
         follower: Member,
         leo: Offset,
     ) -> Result<Offset, FollowRejection>;
-    /// Whether the cluster's feature level allows [`crate::wire::LeaderSays::Slice`].
-    fn may_send_slices(&self) -> bool;
     /// Whether this node leads the segment.
     fn leads(&self, id: PartitionId, segment: SegmentId) -> bool;
     /// Whether that follower is in the confirmed ISR of a segment that is led here.

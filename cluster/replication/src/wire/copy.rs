@@ -75,10 +75,10 @@ pub enum Asked {
     /// Asks the receiver to discard a staged segment that the metadata did not accept. Answered by
     /// [`CopyAnswer::Staged`].
     Forget,
-    /// Asks the receiver to verify its copy ([`mainstem_log::Partition::verify_copy`]), from
-    /// feature level 3. A sound copy is answered by [`CopyAnswer::Staged`].
+    /// Asks the receiver to verify its copy ([`mainstem_log::Partition::verify_copy`]).
+    /// A sound copy is answered by [`CopyAnswer::Staged`].
     Verify,
-    /// Requests a part of a chunk, from feature level 7. Answered by [`CopyAnswer::Chunk`].
+    /// Requests a part of a chunk. Answered by [`CopyAnswer::Chunk`].
     ChunkSlice {
         number: u32,
         /// The byte position in the chunk.
@@ -117,7 +117,7 @@ pub enum CopyAnswer {
         end: Offset,
         batches: Bytes,
     },
-    /// Batches for a reader, of which some were aborted. Transactions exist from feature level 2 on.
+    /// Batches for a reader, of which some were aborted.
     TransactionalBatches {
         /// The next offset to read.
         end: Offset,
@@ -125,7 +125,7 @@ pub enum CopyAnswer {
         aborted: Vec<AbortedTransaction>,
         batches: Bytes,
     },
-    /// For a reader, from feature level 3 on: the batches are corrupt, and no rebuild is about to repair them.
+    /// For a reader: the batches are corrupt, and no rebuild is about to repair them.
     Corrupt {
         /// The offset after the corrupt batches.
         end: Offset,

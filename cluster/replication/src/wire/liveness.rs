@@ -14,7 +14,7 @@ use super::{
 
 const HEARTBEAT: u8 = 1;
 const ANSWER: u8 = 2;
-/// The kind of an answer whose roll orders place the next segments. Sent from feature level 2.
+/// The kind of an answer whose roll orders place the next segments.
 const PLACING_ANSWER: u8 = 3;
 
 /// The message that a broker sends to the controller every `broker.heartbeat.interval.ms`.

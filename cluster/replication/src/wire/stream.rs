@@ -50,8 +50,7 @@ pub enum FollowerSays {
     },
     /// Requests the producer state at the base offsets of these segments.
     Want(Vec<WantOf>),
-    /// Reports the segments that have gained or lost their readers at the follower. From feature
-    /// level 2.
+    /// Reports the segments that have gained or lost their readers at the follower.
     Readers(Vec<ReadersOf>),
     /// Answers the oldest unanswered [`LeaderSays::Slice`].
     SliceReceived,
@@ -110,8 +109,7 @@ pub enum LeaderSays {
     /// A part of the producer state at a segment's base offset.
     ProducerState(ProducerStateOf),
     /// The next bytes of an encoded [`Self::Append`], which counts as received with its last slice.
-    /// Other messages may come between the slices. An empty slice only asks for an answer. From
-    /// feature level 7.
+    /// Other messages may come between the slices. An empty slice only asks for an answer.
     Slice { is_last: bool, bytes: Bytes },
 }
 

@@ -7,7 +7,7 @@ use mainstem_record::{BrokerId, Offset, PartitionId, PartitionIndex, ProducerId}
 use mainstem_simulation::{LinkOptions, World, run};
 
 use crate::{
-    node::{Cluster, Flags, batch, caller, enqueue, host},
+    node::{Cluster, batch, caller, enqueue, host},
     publishes::connect,
 };
 
@@ -17,11 +17,10 @@ const LEADER: i32 = 1;
 const ASKER: i32 = 2;
 /// The time that a message takes between the two nodes.
 const DELAY: Duration = Duration::from_millis(10);
-const LEVEL_6: Flags = &[("mainstem.feature.level.max", "6")];
 
 /// Starts a cluster in which one node alone holds all partitions of `t`.
-async fn start(world: &World, flags: Flags) -> Cluster {
-    let cluster = Cluster::start_with(world.clone(), flags).await;
+async fn start(world: &World) -> Cluster {
+    let cluster = Cluster::start_with(world.clone(), &[]).await;
     let new = NewTopicRequest {
         name: "t".to_owned(),
         partitions: -1,
@@ -92,7 +91,7 @@ async fn subscribe(cluster: &Cluster, client: &str, filter: &str) -> (u64, Durat
 #[test]
 fn subscribe_asks_a_leader_once_for_all_its_partitions() {
     run(1, |world| async move {
-        let cluster = start(&world, &[]).await;
+        let cluster = start(&world).await;
         subscribe(&cluster, "first", "t/first").await;
 
         for filter in ["t/device", "t/#"] {
@@ -103,58 +102,53 @@ fn subscribe_asks_a_leader_once_for_all_its_partitions() {
     });
 }
 
-/// Nodes of 0.6.0 answer only for one partition at a time.
 #[test]
-fn many_callers_share_one_call_or_below_level_7_one_for_each_partition() {
-    for (flags, calls_expected) in [(&[][..], 1..=3), (LEVEL_6, 48..=2 * 48 + 1)] {
-        run(1, |world| async move {
-            let cluster = start(&world, flags).await;
-            let asker = &cluster.nodes[&ASKER];
-            produce(&cluster, 7).await;
+fn many_callers_share_one_call() {
+    run(1, |world| async move {
+        let cluster = start(&world).await;
+        let asker = &cluster.nodes[&ASKER];
+        produce(&cluster, 7).await;
 
-            let calls_before = (asker.data_calls)();
-            let mut callers = Vec::new();
-            for index in (0..PARTITIONS).cycle().take(1000) {
-                let broker = asker.broker.clone();
-                let asking = async move { end(&broker, index).await };
-                callers.push((index, asker.process.env.start("test", asking)));
-            }
-            for (index, answer) in callers {
-                let expected = Offset((index == 7).into());
-                assert_eq!(answer.await, Ok(Some(expected)), "partition {index}");
-            }
+        let calls_before = (asker.data_calls)();
+        let mut callers = Vec::new();
+        for index in (0..PARTITIONS).cycle().take(1000) {
+            let broker = asker.broker.clone();
+            let asking = async move { end(&broker, index).await };
+            callers.push((index, asker.process.env.start("test", asking)));
+        }
+        for (index, answer) in callers {
+            let expected = Offset((index == 7).into());
+            assert_eq!(answer.await, Ok(Some(expected)), "partition {index}");
+        }
 
-            let calls = (asker.data_calls)() - calls_before;
-            assert!(calls_expected.contains(&calls), "{calls} calls");
-        });
-    }
+        let calls = (asker.data_calls)() - calls_before;
+        assert!((1..=3).contains(&calls), "{calls} calls");
+    });
 }
 
 #[test]
 fn caller_gets_no_answer_that_is_older_than_its_question() {
-    for flags in [&[][..], LEVEL_6] {
-        run(1, |world| async move {
-            let cluster = start(&world, flags).await;
-            let asker = &cluster.nodes[&ASKER].broker;
-            let began = cluster.env.now();
+    run(1, |world| async move {
+        let cluster = start(&world).await;
+        let asker = &cluster.nodes[&ASKER].broker;
+        let began = cluster.env.now();
 
-            let later = async {
-                cluster.env.sleep(DELAY + DELAY / 10).await;
-                produce(&cluster, 0).await;
-                let waited = cluster.env.now() - began;
-                assert!(waited < 2 * DELAY, "the first answer is still on its way");
-                end(asker, 0).await
-            };
-            let ends = tokio::join!(end(asker, 0), later);
-            assert_eq!(ends, (Some(Offset(0)), Some(Offset(1))));
-        });
-    }
+        let later = async {
+            cluster.env.sleep(DELAY + DELAY / 10).await;
+            produce(&cluster, 0).await;
+            let waited = cluster.env.now() - began;
+            assert!(waited < 2 * DELAY, "the first answer is still on its way");
+            end(asker, 0).await
+        };
+        let ends = tokio::join!(end(asker, 0), later);
+        assert_eq!(ends, (Some(Offset(0)), Some(Offset(1))));
+    });
 }
 
 #[test]
 fn cancelled_caller_strands_no_other() {
     run(1, |world| async move {
-        let cluster = start(&world, &[]).await;
+        let cluster = start(&world).await;
         let asker = &cluster.nodes[&ASKER].broker;
         let env = &cluster.env;
         let impatient = || env.timeout(DELAY, end(asker, 0));
@@ -176,7 +170,7 @@ fn cancelled_caller_strands_no_other() {
 #[test]
 fn callers_behind_a_request_to_a_paused_leader_fail_with_that_request() {
     run(1, |world| async move {
-        let cluster = start(&world, &[]).await;
+        let cluster = start(&world).await;
         let asker = &cluster.nodes[&ASKER].broker;
         cluster.nodes[&LEADER].process.pause();
 

@@ -107,7 +107,7 @@ impl Channel {
     }
 
     /// Returns the gateway and listener that the channel's client is connected to. Only the
-    /// broker's end knows the origin, from feature level 3.
+    /// broker's end knows the origin.
     pub fn origin(&self) -> Option<&Origin> {
         self.origin.as_ref()
     }

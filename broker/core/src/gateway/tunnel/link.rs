@@ -53,18 +53,14 @@ impl TunnelLink {
     }
 
     /// Opens a channel at the gateway's end. Returns `None` if the link is closed.
-    pub(super) fn open(
-        self: &Arc<Self>,
-        caller: &Caller,
-        origin: Option<&Origin>,
-    ) -> Option<Channel> {
+    pub(super) fn open(self: &Arc<Self>, caller: &Caller, origin: &Origin) -> Option<Channel> {
         let mut state = self.state.lock();
         if state.is_closed {
             return None;
         }
         state.last_id += 1;
         let id = state.last_id;
-        state.outbox.push_back(wire::open(id, caller, origin));
+        state.outbox.push_back(wire::open(id, caller, Some(origin)));
         self.has_messages.notify_one();
         Some(self.add(&mut state, id))
     }

@@ -17,7 +17,6 @@ mod wire;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{PeerStream, Rejection, Service};
 use mainstem_record::BrokerId;
 use parking_lot::Mutex;
@@ -103,43 +102,30 @@ impl Tunnels {
         }
     }
 
-    /// Opens a channel on which the broker `to` serves `caller`. `connected` names the listener and
-    /// the gateway generation of the caller's connection. Returns `None` if the broker is
-    /// unreachable.
+    /// Opens a channel on which the broker `to` serves `caller`. `listener` and the gateway
+    /// `generation` are those of the caller's connection. Returns `None` if the broker is unreachable.
     pub async fn open(
         &self,
         to: BrokerId,
         traffic: Traffic,
         caller: &Caller,
-        connected: Option<(&Arc<str>, u64)>,
+        listener: &Arc<str>,
+        generation: u64,
     ) -> Option<Channel> {
-        let origin = match connected {
-            Some((listener, generation)) if self.node.image().feature_level >= FeatureLevel::V3 => {
-                Some(Origin {
-                    gateway: self.node.node_id(),
-                    listener: listener.clone(),
-                    generation,
-                })
-            }
-            _ => None,
+        let origin = Origin {
+            gateway: self.node.node_id(),
+            listener: listener.clone(),
+            generation,
         };
-        // A login's rights are encoded after the origin, so without an origin the rights would be
-        // lost.
-        if origin.is_none() && caller.login_rights.is_some() {
-            return None;
-        }
 
         let slot = self.links.lock().entry((to, traffic)).or_default().clone();
         let mut link = slot.lock().await;
-        if let Some(channel) = link
-            .as_ref()
-            .and_then(|link| link.open(caller, origin.as_ref()))
-        {
+        if let Some(channel) = link.as_ref().and_then(|link| link.open(caller, &origin)) {
             return Some(channel);
         }
 
         *link = self.connect(to).await;
-        link.as_ref()?.open(caller, origin.as_ref())
+        link.as_ref()?.open(caller, &origin)
     }
 
     async fn connect(&self, to: BrokerId) -> Option<Arc<TunnelLink>> {

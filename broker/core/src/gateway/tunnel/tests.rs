@@ -68,8 +68,7 @@ async fn a_channel_that_is_not_read_holds_one_window_and_blocks_no_other() {
     let (ends, mut accepted) = Ends::new();
     let sent: Vec<u8> = (0..5 * WINDOW_BYTES).map(|at| (at % 251) as u8).collect();
     let test = async {
-        let [stuck, other] =
-            [(); 2].map(|()| ends.gateway.open(&caller(), Some(&origin())).unwrap());
+        let [stuck, other] = [(); 2].map(|()| ends.gateway.open(&caller(), &origin()).unwrap());
         (&stuck).write_all(&sent[..WINDOW_BYTES]).await.unwrap();
         let _unread = accepted.recv().await.unwrap();
         let (seen, far) = accepted.recv().await.unwrap();
@@ -94,11 +93,11 @@ async fn a_channel_that_is_not_read_holds_one_window_and_blocks_no_other() {
 #[tokio::test]
 async fn a_lost_link_ends_its_channels_and_opens_no_more() {
     let (ends, _accepted) = Ends::new();
-    let channel = ends.gateway.open(&caller(), Some(&origin())).unwrap();
+    let channel = ends.gateway.open(&caller(), &origin()).unwrap();
     ends.gateway.close();
     assert_eq!((&channel).read(&mut [0]).await.unwrap(), 0);
     assert!((&channel).write_all(b"x").await.is_err());
-    assert!(ends.gateway.open(&caller(), Some(&origin())).is_none());
+    assert!(ends.gateway.open(&caller(), &origin()).is_none());
 }
 
 #[test]

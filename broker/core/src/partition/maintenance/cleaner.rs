@@ -17,7 +17,7 @@ use mainstem_log::{
     CompactError, CompactOptions, Compaction, Partition, ReadError, Replacement, SegmentInfo,
 };
 use mainstem_metadata::{
-    ApplyError, Command, FeatureLevel, Image, PartitionRecord, ProposeError, ReplacementSegment,
+    ApplyError, Command, Image, PartitionRecord, ProposeError, ReplacementSegment,
 };
 use mainstem_record::{Member, Offset, PartitionId, SegmentId};
 use mainstem_replication::TooFewCopies;
@@ -507,16 +507,12 @@ impl Maintenance {
     }
 
     /// Returns the versions of the old segments, which are the precondition of the commit (R35).
-    /// Returns `None` below feature level 2.
     fn observed(
         &self,
         before: &Image,
         id: PartitionId,
         done: &Replacement,
-    ) -> Result<Option<u64>, NotCommitted> {
-        if before.feature_level < FeatureLevel::V2 {
-            return Ok(None);
-        }
+    ) -> Result<u64, NotCommitted> {
         let chain = before
             .partition(id)
             .into_iter()
@@ -531,7 +527,7 @@ impl Maintenance {
                 .any(|copy| copy.member() == self.node.me())
         });
         if held.len() == done.old.len() {
-            Ok(Some(ReplacementSegment::versions_of(held.into_iter())))
+            Ok(ReplacementSegment::versions_of(held.into_iter()))
         } else {
             Err(NotCommitted::NotComplete)
         }
@@ -544,7 +540,7 @@ impl Maintenance {
         partition: PartitionId,
         done: &Replacement,
         complete: Vec<Member>,
-        observed: Option<u64>,
+        observed: u64,
     ) -> Result<(), NotCommitted> {
         let new = done.new;
         let command = Command::ReplaceSegments {
@@ -560,7 +556,7 @@ impl Maintenance {
                 max_timestamp: done.max_timestamp,
                 digest: Some(done.digest.to_be_bytes()),
                 complete,
-                observed,
+                observed: Some(observed),
             },
         };
         loop {

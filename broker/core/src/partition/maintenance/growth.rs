@@ -9,8 +9,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mainstem_metadata::{
-    Command, FeatureLevel, Image, MIN_INSYNC_CONFIG, PartitionRecord, ProposeError, Topic,
-    TopicOrigin,
+    Command, Image, MIN_INSYNC_CONFIG, PartitionRecord, ProposeError, Topic, TopicOrigin,
 };
 
 use super::Maintenance;
@@ -159,10 +158,8 @@ async fn choose_min_insync(
         return Ok(());
     };
 
-    let level = image.feature_level;
-    let would_replace = level < FeatureLevel::V5 && topic.configs.contains_key(MIN_INSYNC_CONFIG);
     let mut chosen = layers_of(&maintenance.partitions, image, topic).chosen;
-    if would_replace || chosen.contains_key(MIN_INSYNC_CONFIG) {
+    if chosen.contains_key(MIN_INSYNC_CONFIG) {
         return Ok(());
     }
 
@@ -172,7 +169,7 @@ async fn choose_min_insync(
         set: BTreeMap::new(),
         delete: Vec::new(),
     };
-    let command = alter.with_choices(chosen, level);
+    let command = alter.with_choices(chosen, image.feature_level);
     maintenance.node.metadata.propose(command).await.map(drop)
 }
 

@@ -161,7 +161,7 @@ async fn roll_by_age(maintenance: Arc<Maintenance>) {
                 let age_ms = time.age_ms(segment.created_wall_ms);
                 let is_due = age_ms >= age_max_ms(&config, segment)
                     || segment.bytes >= config.segment_bytes
-                    || repack::is_roll_due(&image, &config, segment, age_ms);
+                    || repack::is_roll_due(&config, segment, age_ms);
                 segment.end.is_none() && segment.bytes > 0 && is_due
             });
 

@@ -12,7 +12,7 @@ use std::{
 
 use mainstem_config::TopicConfig;
 use mainstem_log::{CompactError, Partition, SegmentInfo};
-use mainstem_metadata::{FeatureLevel, Image, PartitionRecord, SegmentRecord};
+use mainstem_metadata::{PartitionRecord, SegmentRecord};
 use mainstem_record::{Compression, PartitionId, RepackOptions, SegmentId};
 use parking_lot::Mutex;
 
@@ -53,8 +53,8 @@ pub(super) struct Repacker {
 }
 
 /// Returns the compression of a topic's history, or `None` if the topic is not repacked.
-pub(crate) fn compression(image: &Image, config: &TopicConfig) -> Option<Compression> {
-    if image.feature_level < FeatureLevel::V3 || config.cleanup.compact {
+pub(crate) fn compression(config: &TopicConfig) -> Option<Compression> {
+    if config.cleanup.compact {
         return None;
     }
 
@@ -62,13 +62,8 @@ pub(crate) fn compression(image: &Image, config: &TopicConfig) -> Option<Compres
 }
 
 /// Whether an active segment should be rolled so that the segment can be repacked.
-pub(super) fn is_roll_due(
-    image: &Image,
-    config: &TopicConfig,
-    active: &SegmentInfo,
-    age_ms: i64,
-) -> bool {
-    active.bytes >= ROLL_BYTES && age_ms >= ROLL_AGE_MS && compression(image, config).is_some()
+pub(super) fn is_roll_due(config: &TopicConfig, active: &SegmentInfo, age_ms: i64) -> bool {
+    active.bytes >= ROLL_BYTES && age_ms >= ROLL_AGE_MS && compression(config).is_some()
 }
 
 /// Whether a segment is sealed, was never rewritten, and has records that are not in the store yet.
@@ -154,9 +149,8 @@ impl Repacker {
     fn survey(&mut self) {
         let image = self.maintenance.node.image();
         let partitions = &self.maintenance.partitions;
-        let led = partitions.led_partitions_of(|topic| {
-            compression(&image, &partitions.topic_config(topic)).is_some()
-        });
+        let led = partitions
+            .led_partitions_of(|topic| compression(&partitions.topic_config(topic)).is_some());
 
         let queued: BTreeSet<PartitionId> = self.queue.iter().copied().collect();
         let mut passed = BTreeSet::new();
@@ -205,7 +199,7 @@ impl Repacker {
             .partitions
             .topic_config(image.topic_by_id(id.topic)?);
         let options = RepackOptions {
-            compression: compression(&image, &config)?,
+            compression: compression(&config)?,
             batch_bytes_max: BATCH_BYTES_MAX.min(config.batch_bytes_max()),
             decompressed_bytes_max: maintenance.node.config.storage.decompressed_batch_bytes_max,
         };

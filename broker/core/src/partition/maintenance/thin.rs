@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use mainstem_log::{CompactError, Partition, SegmentInfo};
-use mainstem_metadata::{Command, FeatureLevel, InnerGaps, ThinnedRange};
+use mainstem_metadata::{Command, InnerGaps, ThinnedRange};
 use mainstem_record::{PartitionId, SegmentId, UNCLEAN_GAP};
 
 use super::{
@@ -228,12 +228,8 @@ impl Thinner<'_> {
             skipped: Vec::new(),
             thinned: vec![range],
         };
-        if node.image().feature_level >= FeatureLevel::V5
-            && let Err(error) = node
-                .metadata
-                .propose(Command::NoteGaps { partition, gaps })
-                .await
-        {
+        let command = Command::NoteGaps { partition, gaps };
+        if let Err(error) = node.metadata.propose(command).await {
             let partition = node.partition_name(partition);
             tracing::warn!(%partition, %error, "failed to take removed QoS 0 records out of the lag");
         }

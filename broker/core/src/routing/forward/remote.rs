@@ -16,7 +16,6 @@ use bytes::Bytes;
 use futures_util::future::{MaybeDone, maybe_done};
 use mainstem_env::{BoxFuture, MemoryKind};
 use mainstem_log::{Ack, AppendError};
-use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{CallError, Service};
 use mainstem_record::BrokerId;
 use tokio::sync::OwnedSemaphorePermit;
@@ -151,8 +150,7 @@ impl ForwardWorker {
         }
 
         let credits = access.call_credit(leader);
-        if routing.node.image().feature_level >= FeatureLevel::V2
-            && !routing.node.stop.is_cancelled()
+        if !routing.node.stop.is_cancelled()
             && self.is_led_by(leader)
             && credits.available_permits() > FIRST_CALLS_RESERVED
             && let Ok(credit) = credits.try_acquire_owned()

@@ -9,7 +9,6 @@
 use std::collections::HashSet;
 
 use mainstem_log::{Appended, Doubt, Qos2Id};
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, TimestampMs};
 
 use super::{QueuedAppend, worker::ForwardWorker};
@@ -46,9 +45,6 @@ impl QueuedAppend {
 impl ForwardWorker {
     /// Marks the QoS 2 publishes among the first `count` queued appends as possibly stored.
     pub(super) fn mark_retry(&mut self, count: usize) {
-        if self.routing.node.image().feature_level < FeatureLevel::V3 {
-            return;
-        }
         for QueuedAppend { item, .. } in self.queue.iter_mut().take(count) {
             if let Payload::Record {
                 qos2: Some(_),

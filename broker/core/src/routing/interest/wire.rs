@@ -1,4 +1,4 @@
-//! The messages of a tail stream that feature level 4 adds to those of `read_wire.rs`.
+//! The messages that a filtered tail stream has in addition to those of `read_wire.rs`.
 //!
 //! ```text
 //! to the leader     2, partition, from                                 a filtered tail request

@@ -17,7 +17,6 @@ use std::{
 };
 
 use mainstem_env::{MemoryKind, MemoryShare};
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{BrokerId, PartitionId};
 use parking_lot::Mutex;
 
@@ -72,7 +71,6 @@ impl Tails {
         // I-MQTT-14: the labels of a presence record lack the record's `$SYS` alias.
         let has_labels = !topic.internal && !topic.is_presence();
         has_labels
-            && image.feature_level >= FeatureLevel::V4
             && !tail.needs_all(routing.node.env.now())
             && self.interest.is_selective(&topic.name)
     }

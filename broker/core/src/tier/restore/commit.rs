@@ -142,9 +142,7 @@ impl Restore {
     pub(super) fn check_routes(&self, plan: &RestorePlan) -> Result<(), RestoreError> {
         let image = self.core.image();
         let mut wanted = routes_of(&plan.topics);
-        if image.feature_level >= FeatureLevel::V3 {
-            check_order(plan, &wanted, &image)?;
-        }
+        check_order(plan, &wanted, &image)?;
         wanted.retain(|route| is_restored(plan, route));
         for route in &wanted {
             check_route_fits(&image, route, self.loses_topics, |_| true)?;
@@ -361,13 +359,11 @@ impl Restore {
             .await?;
         self.withdraw_unused(&created, &histories).await;
 
-        if image.feature_level >= FeatureLevel::V5 {
-            for (partition, gaps) in topic.details.gaps {
-                self.core
-                    .metadata
-                    .propose(Command::NoteGaps { partition, gaps })
-                    .await?;
-            }
+        for (partition, gaps) in topic.details.gaps {
+            self.core
+                .metadata
+                .propose(Command::NoteGaps { partition, gaps })
+                .await?;
         }
 
         self.audit("restore-topic", &format!("topic {}", created.name));
@@ -405,8 +401,7 @@ impl Restore {
     ) -> Result<History, RestoreError> {
         let Continuation { base, epoch, .. } = continuation;
         let mut manifest = recovered.manifest;
-        let knows_log_start =
-            recovered.flaws.is_empty() && self.core.image().feature_level >= FeatureLevel::V5;
+        let knows_log_start = recovered.flaws.is_empty();
         for flaw in recovered.flaws {
             self.warn(format!("topic {}: damage {flaw}", description.name));
         }
@@ -446,12 +441,10 @@ impl Restore {
         let is_readable = manifest.segments() > 0 && log_start < end;
         let log_start = if is_readable {
             log_start
-        } else if self.core.image().feature_level >= FeatureLevel::V3 {
+        } else {
             // The log start is not `base`, because a consumer below the log start would be reset,
             // and would skip new records.
             log_start.max(end)
-        } else {
-            base
         };
 
         Ok(History {
@@ -561,7 +554,7 @@ mod tests {
     #[test]
     fn boundaries_that_cross_in_a_topic_that_is_left_out_reject_the_first_restore() {
         let image = Image {
-            feature_level: FeatureLevel::V3,
+            feature_level: FeatureLevel::FLOOR,
             ..Image::default()
         };
         let check = |in_a: [i64; 2]| {

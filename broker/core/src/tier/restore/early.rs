@@ -4,7 +4,7 @@
 //! Adding an offset gap later would not help: a consumer with an old offset would still skip the
 //! records before the gap.
 
-use mainstem_metadata::{FeatureLevel, Image, Topic};
+use mainstem_metadata::{Image, Topic};
 
 use super::{Restore, RestoreError, plan::RestorePlan};
 use crate::topics::OFFSET_GAP;
@@ -37,16 +37,13 @@ impl Restore {
     /// Rejects a take-over of all topics if early topics exist that would get the offset gap if
     /// created after the restore.
     pub(super) fn check_no_early_topics(&self, plan: &RestorePlan) -> Result<(), RestoreError> {
-        let image = self.core.image();
-        let applies =
-            !plan.is_partial && !plan.topics.is_empty() && image.feature_level >= FeatureLevel::V3;
-        if !applies {
+        if plan.is_partial || plan.topics.is_empty() {
             return Ok(());
         }
 
         // The broker creates the presence topic at startup, and the restore of a backup replaces
         // that topic.
-        match early_topics(&image, |topic| !topic.is_presence()) {
+        match early_topics(&self.core.image(), |topic| !topic.is_presence()) {
             None => Ok(()),
             Some(names) => Err(RestoreError::EarlyTopics(names)),
         }
@@ -54,13 +51,6 @@ impl Restore {
 
     pub(super) fn warn_of_early_topics(&self) {
         let image = self.core.image();
-        if image.feature_level < FeatureLevel::V3 {
-            self.warn(
-                "topics that are created below feature level 3 may use offsets of the old cluster; \
-                 reset their consumers"
-                    .to_owned(),
-            );
-        }
         if let Some(names) = early_topics(&image, |_| true) {
             let names = names.join(", ");
             self.warn(format!(

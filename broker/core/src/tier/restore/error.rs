@@ -31,13 +31,6 @@ pub(super) enum RestoreError {
 
     #[error("the node is stopping")]
     Stopping,
-    #[error("a restore needs all nodes to be upgraded")]
-    NotUpgraded,
-    #[error(
-        "the Denies on its Sparkplug metrics need feature level 6: upgrade all nodes, and let none \
-         hold the level"
-    )]
-    UnguardedMetrics,
     #[error("the cluster has no broker")]
     NoBroker,
     #[error("partition {0} has no leader yet")]

@@ -113,7 +113,7 @@ pub fn start_restore(
     loses_topics: LosesTopics,
     offset_gap: Option<u64>,
 ) -> Result<RestoreStatus, TopicError> {
-    let gap = OffsetGap::checked(offset_gap, &core.image())?;
+    let gap = OffsetGap::checked(offset_gap)?;
     let Some(tier) = core.tiering.tier() else {
         let message = "remote.log.storage.system.enable is false at this node";
         return Err(TopicError::new(ErrorCode::InvalidRequest, message));

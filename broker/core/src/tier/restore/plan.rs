@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use mainstem_metadata::{Command, FeatureLevel, Image, apply::PARTITIONS_PER_TOPIC_MAX};
+use mainstem_metadata::{Image, apply::PARTITIONS_PER_TOPIC_MAX};
 use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 use mainstem_tier::{
     Key, Listing, Manifest, Marker, MarkerError, Origin, Recovered, TopicDescription,
@@ -138,9 +138,6 @@ impl Restore {
         // precedes the listing.
         self.core.metadata.barrier().await?;
         let image = self.core.image();
-        if Command::MarkTierStore.feature_level() > image.feature_level {
-            return Err(RestoreError::NotUpgraded);
-        }
 
         let takes_over = marker
             .as_ref()
@@ -185,13 +182,6 @@ impl Restore {
             return Err(RestoreError::UnknownTopic(name.clone()));
         }
         self.check(&image, &topics)?;
-        if image.feature_level < FeatureLevel::V6
-            && let Some(topic) = topics
-                .iter()
-                .find(|topic| topic.details.has_sparkplug_metrics)
-        {
-            return Err(RestoreError::UnguardedMetrics.of_topic(&topic.description.name));
-        }
 
         Ok(RestorePlan {
             takes_over,

@@ -1,5 +1,4 @@
-//! The notices that any node sends to the leader of a tiered partition. Nodes send notices from
-//! feature level 2.
+//! The notices that any node sends to the leader of a tiered partition.
 //!
 //! ```text
 //! TIER_UPLOAD call  version, (partition, 1, key | partition, 2, offset)s   -> nothing
@@ -15,7 +14,6 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use mainstem_metadata::FeatureLevel;
 use mainstem_peers::Service;
 use mainstem_record::{BrokerId, Offset, PartitionId};
 use mainstem_tier::Key;
@@ -87,9 +85,7 @@ pub(super) async fn forward(tiering: Arc<Tiering>, tier: Arc<Tier>) {
         }
 
         deliver(&tier, by_leader.remove(&node.node_id()).unwrap_or_default());
-        if let Some(peers) = &node.peers
-            && image.feature_level >= FeatureLevel::V2
-        {
+        if let Some(peers) = &node.peers {
             let calls: Vec<_> = by_leader
                 .iter()
                 .map(|(leader, notices)| {

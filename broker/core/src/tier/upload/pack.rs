@@ -145,7 +145,7 @@ impl UploadWorker {
         let overdue_ms = now_ms.saturating_sub_unsigned(wait_ms);
         // After the clock was set back, the age of a segment is unknown.
         let is_overdue = |sealed_ms| sealed_ms <= overdue_ms || sealed_ms > now_ms;
-        let is_repacked = repack::compression(&view.image, &view.config).is_some();
+        let is_repacked = repack::compression(&view.config).is_some();
         let released = self.handle.state.lock().released;
 
         let waiting = untiered.iter().map(|segment| {

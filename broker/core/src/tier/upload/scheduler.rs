@@ -69,7 +69,6 @@ fn changed(before: &Image, image: &Image, me: Member) -> Vec<PartitionId> {
     // A topic's description also depends on these parts of the image.
     let has_same_context = Arc::ptr_eq(&before.mqtt_routes, &image.mqtt_routes)
         && before.sparkplug_metrics == image.sparkplug_metrics
-        && before.feature_level == image.feature_level
         && before.schemas.keys().eq(image.schemas.keys());
 
     let mut changed = Vec::new();

@@ -9,12 +9,11 @@ use std::{
 use mainstem_config::{
     ConfigKind, THROTTLE_KEYS, TopicConfig, TopicKey, topic_key, topic_key_of_synonym,
 };
-use mainstem_metadata::{Command, ConfigLayers, FeatureLevel, Image, MIN_INSYNC_CONFIG};
+use mainstem_metadata::{Command, ConfigLayers, Image, MIN_INSYNC_CONFIG};
 
 use super::{
     AlterOp, ConfigAdmin, ConfigResource, Scope, choices, derived, run_time, static_keys,
-    tier::check_default_cleanup,
-    validate::{check_feature_level, check_values},
+    tier::check_default_cleanup, validate::check_values,
 };
 use crate::{
     TopicRef,
@@ -164,25 +163,15 @@ impl ConfigAdmin {
             .map(|topic| choices::layers_of(&self.partitions, image, topic))
             .unwrap_or_default();
         let defaults = self.partitions.topic_defaults();
-        let Changes { mut set, delete } = Changes::of(ops, topic_key, |key| {
+        let Changes { set, delete } = Changes::of(ops, topic_key, |key| {
             let present = layers.merged().remove(key.name);
             present.or_else(|| defaults.value_of(key.name))
         })?;
-
-        if image.feature_level < FeatureLevel::V6 {
-            // The metadata cannot record a reset yet, so a longer default becomes the topic's own.
-            for (name, choice, default) in chosen_retentions(&layers, &delete, &defaults) {
-                if choices::keeps_more(&default, choice) {
-                    set.insert(name.clone(), default);
-                }
-            }
-        }
 
         layers.alter(&set, &delete, image.feature_level);
         let after = choices::in_force(&layers, &defaults).merged();
         // Kafka reports an invalid value before an unknown topic.
         check_values(&after)?;
-        check_feature_level(image, &set)?;
         let topic = topic?;
         self.check_tiering(Some(&topic), &after)?;
 
@@ -264,11 +253,6 @@ impl ConfigAdmin {
                 set,
                 delete,
             };
-            if command.feature_level() > image.feature_level && !is_idle {
-                let message = "configs for one broker need all nodes of the cluster to be \
-                               upgraded: until then, set the cluster default";
-                return Err(TopicError::new(ErrorCode::InvalidConfig, message));
-            }
             return Ok((!is_idle).then_some(command));
         }
 
@@ -381,10 +365,7 @@ fn check_broker_value(image: &Image, name: &str, value: &str) -> Result<(), Topi
     let invalid = |message| TopicError::new(ErrorCode::InvalidRequest, message);
     if THROTTLE_KEYS.contains(&name) {
         return match value.trim().parse::<i64>() {
-            Ok(1..) if image.feature_level >= FeatureLevel::V2 => Ok(()),
-            Ok(1..) => Err(invalid(format!(
-                "{name} cannot be updated dynamically until all nodes are upgraded"
-            ))),
+            Ok(1..) => Ok(()),
             _ => Err(invalid(format!(
                 "{name} must be a number of bytes per second, at least 1"
             ))),
@@ -404,7 +385,7 @@ fn check_broker_value(image: &Image, name: &str, value: &str) -> Result<(), Topi
     if key.name == "cleanup.policy" {
         check_default_cleanup(image, value)?;
     }
-    check_feature_level(image, &as_topic)
+    Ok(())
 }
 
 /// Validates and normalizes `log.retention.ms`. Kafka's broker key has a different range than

@@ -7,20 +7,19 @@
 use std::collections::BTreeMap;
 
 use mainstem_config::{HISTORY_COMPRESSION_CONFIG, MqttConfig, TopicConfig};
-use mainstem_metadata::{ConfigLayers, FeatureLevel, Image, MIN_INSYNC_CONFIG, Topic, TopicOrigin};
+use mainstem_metadata::{ConfigLayers, Image, MIN_INSYNC_CONFIG, Topic, TopicOrigin};
 
 use super::tier::REMOTE_STORAGE;
 use crate::{core::Core, partition::Partitions, topics::usual_min_insync};
 
 /// Returns the choices for a topic that a publish or a route creates. History is compressed with
 /// gzip, which every Kafka client reads.
-pub fn for_mqtt(config: &MqttConfig, image: &Image) -> BTreeMap<String, String> {
+pub fn for_mqtt(config: &MqttConfig) -> BTreeMap<String, String> {
     let retention_ms = config.created_topic_retention_ms.to_string();
-    let mut configs = BTreeMap::from([("retention.ms".to_owned(), retention_ms)]);
-    if image.feature_level >= FeatureLevel::V3 {
-        configs.insert(HISTORY_COMPRESSION_CONFIG.to_owned(), "gzip".to_owned());
-    }
-    configs
+    BTreeMap::from([
+        ("retention.ms".to_owned(), retention_ms),
+        (HISTORY_COMPRESSION_CONFIG.to_owned(), "gzip".to_owned()),
+    ])
 }
 
 /// Whether the retention `value` keeps more than `other`. A negative retention is unlimited.
@@ -48,9 +47,7 @@ pub fn resolve_restored(
     layers: Option<&ConfigLayers>,
 ) -> TopicConfig {
     match layers {
-        Some(layers)
-            if !layers.reset.is_empty() && core.image().feature_level >= FeatureLevel::V6 =>
-        {
+        Some(layers) if !layers.reset.is_empty() => {
             let layers = in_force(layers, &core.partitions.topic_defaults());
             core.partitions
                 .resolve_topic_config(&layers.merged(), false)
@@ -59,9 +56,9 @@ pub fn resolve_restored(
     }
 }
 
-/// Returns the layers of a topic's configs, for a backup. There are none below feature level 5.
-pub fn layers_for_backup(core: &Core, image: &Image, topic: &Topic) -> Option<ConfigLayers> {
-    (image.feature_level >= FeatureLevel::V5).then(|| layers_of(&core.partitions, image, topic))
+/// Returns the layers of a topic's configs, for a backup.
+pub fn layers_for_backup(core: &Core, image: &Image, topic: &Topic) -> ConfigLayers {
+    layers_of(&core.partitions, image, topic)
 }
 
 /// Returns the layers of a topic's configs. If the metadata does not record them, a value counts as
@@ -78,7 +75,6 @@ pub(crate) fn layers_of(partitions: &Partitions, image: &Image, topic: &Topic) -
             && routes.any(|route| route.topic == topic.name));
 
     let choice = |name: &str| match name {
-        _ if image.feature_level < FeatureLevel::V5 => None,
         MIN_INSYNC_CONFIG if topic.origin == TopicOrigin::Internal => Some("2".to_owned()),
         MIN_INSYNC_CONFIG => usual_min_insync(image, topic.replication_factor),
         REMOTE_STORAGE => config.tier.new_topics.then(|| "true".to_owned()),
@@ -86,7 +82,7 @@ pub(crate) fn layers_of(partitions: &Partitions, image: &Image, topic: &Topic) -
         "retention.bytes" if topic.origin == TopicOrigin::Mqtt => {
             partitions.topic_defaults().value_of(name)
         }
-        _ if is_for_mqtt => for_mqtt(&config.mqtt, image).remove(name),
+        _ if is_for_mqtt => for_mqtt(&config.mqtt).remove(name),
         _ => None,
     };
 

@@ -96,13 +96,6 @@ impl ConfigAdmin {
                 (_, Some(Err(allowed))) => {
                     return invalid(format!("{name} must be set to {allowed}"));
                 }
-                (_, Some(Ok(_)))
-                    if name.starts_with("share.") && !share::has_share_groups(image) =>
-                {
-                    return invalid(format!(
-                        "{name} needs all nodes of the cluster to be upgraded"
-                    ));
-                }
                 (_, Some(Ok(value))) => {
                     set.insert(name, value);
                 }
@@ -137,11 +130,7 @@ impl ConfigAdmin {
         }
 
         let group = group.to_owned();
-        let command = Command::AlterGroupConfigs { group, set, delete };
-        if command.feature_level() > image.feature_level {
-            return invalid("group configs need all nodes of the cluster to be upgraded".into());
-        }
-        Ok(command)
+        Ok(Command::AlterGroupConfigs { group, set, delete })
     }
 }
 

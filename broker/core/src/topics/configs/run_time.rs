@@ -1,7 +1,7 @@
 //! Validates the broker keys of [`RUN_TIME_KEYS`], and the log level.
 
 use mainstem_config::{LOG_LEVEL_KEY, RUN_TIME_KEYS, broker_key, is_dynamic_log_level};
-use mainstem_metadata::{FeatureLevel, Image};
+use mainstem_metadata::Image;
 
 use super::ConfigAdmin;
 use crate::{BrokerError, error_code::ErrorCode, topics::TopicError};
@@ -15,15 +15,7 @@ pub(super) fn is_key(name: &str) -> bool {
 
 /// Validates a new value, and returns the spelling that [`crate::node::in_force`] parses.
 pub(super) fn normalize(image: &Image, name: &str, value: &str) -> Result<String, TopicError> {
-    let required = match name {
-        LOG_LEVEL_KEY => FeatureLevel::V6,
-        _ => FeatureLevel::V3,
-    };
     let reason = match broker_key(name).map(|key| key.normalize(value)) {
-        // An older node would describe the value without applying it.
-        _ if image.feature_level < required => {
-            "it cannot be updated dynamically until all nodes are upgraded".to_owned()
-        }
         Some(Ok(value)) if name == "max.connections" && value == "0" => {
             "no client could connect to change it again".to_owned()
         }
@@ -58,20 +50,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_level_needs_level_6_and_a_level_for_all_modules() {
-        let accepts = |feature_level, value| {
-            let image = Image {
-                feature_level,
-                ..Image::default()
-            };
-            normalize(&image, LOG_LEVEL_KEY, value).is_ok()
-        };
+    fn a_log_level_needs_a_level_for_all_modules() {
+        let accepts = |value| normalize(&Image::default(), LOG_LEVEL_KEY, value).is_ok();
         for value in ["debug", " WARN ", "info,mainstem_broker::mqtt=debug"] {
-            assert!(accepts(FeatureLevel::V6, value), "{value}");
-            assert!(!accepts(FeatureLevel::V5, value), "{value}");
+            assert!(accepts(value), "{value}");
         }
         for value in ["", "loud", "mainstem_log=debug", "info,a[b{c=(}]=debug"] {
-            assert!(!accepts(FeatureLevel::V6, value), "{value}");
+            assert!(!accepts(value), "{value}");
         }
     }
 }

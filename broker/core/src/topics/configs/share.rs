@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mainstem_config::{ConfigKind, GroupConfig};
-use mainstem_metadata::{FeatureLevel, Image};
+use mainstem_metadata::Image;
 
 use super::group_keys::GroupKey;
 
@@ -134,11 +134,6 @@ pub struct ShareSettings {
     pub is_read_committed: bool,
     /// `share.renew.acknowledge.enable`.
     pub allows_renew: bool,
-}
-
-/// Whether every node of the cluster supports share groups.
-pub fn has_share_groups(image: &Image) -> bool {
-    image.feature_level >= FeatureLevel::V3
 }
 
 // === impl ShareSettings ===

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use mainstem_config::TopicConfig;
-use mainstem_metadata::{ApplyError, FeatureLevel, Image, Topic, TopicOrigin};
+use mainstem_metadata::{ApplyError, Image, Topic, TopicOrigin};
 
 use super::ConfigAdmin;
 use crate::{
@@ -24,9 +24,8 @@ fn invalid(message: impl Into<String>) -> Result<(), TopicError> {
 impl ConfigAdmin {
     /// Whether `mainstem.tier.new.topics` tiers a new topic that does not set
     /// `remote.storage.enable`.
-    pub(in crate::topics) fn tiers_new_topic(&self, image: &Image, new: &NewTopic) -> bool {
+    pub(in crate::topics) fn tiers_new_topic(&self, new: &NewTopic) -> bool {
         self.node.config.tier.new_topics
-            && image.feature_level >= FeatureLevel::V2
             && new.origin != TopicOrigin::Internal
             && !self
                 .partitions

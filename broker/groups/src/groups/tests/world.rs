@@ -430,14 +430,6 @@ impl Catalog for TestCatalog {
     fn group_config(&self, _: &str, _: &str) -> Option<&str> {
         None
     }
-
-    fn has_share_groups(&self) -> bool {
-        true
-    }
-
-    fn has_consumer_groups(&self) -> bool {
-        true
-    }
 }
 
 impl World for TestWorld {

@@ -21,7 +21,6 @@ use mainstem_broker_core::{
     calls::{Endpoint, Incoming, Reply, malformed, stopping},
     coordinator::{InternalTopic, follow_leadership},
     share::{STATE_TOPIC, Snapshot},
-    topics::configs::share::has_share_groups,
 };
 use mainstem_peers::Service;
 use mainstem_record::{Offset, PartitionId, TopicId};
@@ -116,7 +115,7 @@ impl ShareStates {
     pub async fn mark(&self, group: &str) -> Result<u64, ErrorCode> {
         let core = &self.0.core;
         // Another node may have just created the topic.
-        if self.0.coordinator().is_none() && has_share_groups(&core.image()) {
+        if self.0.coordinator().is_none() {
             let current = core
                 .env
                 .timeout(PATIENCE, Box::pin(core.metadata.barrier()));
@@ -226,10 +225,6 @@ impl ShareStateService {
     }
 
     async fn create_topic(&self) -> Result<&Arc<Coordinator>, ErrorCode> {
-        if !has_share_groups(&self.core.image()) {
-            return Err(ErrorCode::UnsupportedVersion);
-        }
-
         let _creating = self.creating.lock().await;
         let partitions = self.core.config.group.share_state_partitions;
         match InternalTopic::create(&self.core, STATE_TOPIC, partitions).await {

@@ -74,7 +74,8 @@ pub(crate) struct TransactionState {
     pub(crate) status: Status,
     pub(crate) partitions: Partitions,
     /// The base offset of each partition's open segment when the partition was added. Includes the
-    /// coordinator's own partition, as of the start of the transaction. From feature level 3.
+    /// coordinator's own partition, as of the start of the transaction. Empty for a transaction
+    /// that began below feature level 3.
     pub(crate) bases: BTreeMap<PartitionId, Offset>,
     /// Whether the end of the latest transaction bumped the epoch.
     pub(crate) is_bumped: bool,

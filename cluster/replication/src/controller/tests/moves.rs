@@ -14,10 +14,10 @@ use crate::{
     },
 };
 
-/// Returns a world of three brokers at a level that allows balancing, and those brokers.
+/// Returns a world of three brokers, and those brokers.
 fn three_brokers() -> (World, Healthy) {
     let mut world = World::new(3);
-    let level = FeatureLevel::V3;
+    let level = FeatureLevel::FLOOR;
     let raised = world.apply(&Command::SetFeatureLevel { level });
     raised.expect("raised");
 

@@ -63,7 +63,7 @@ fn report_fault(world: &mut World, broker: i32, fault: DiskFault) {
 }
 
 fn report_disk(world: &mut World, broker: i32, disk: DiskState) {
-    let level = FeatureLevel::V3;
+    let level = FeatureLevel::FLOOR;
     let raised = world.apply(&Command::SetFeatureLevel { level });
     raised.expect("raised");
     let member = member(broker);
@@ -97,7 +97,7 @@ fn a_leader_with_a_disk_fault_is_replaced_where_other_replicas_suffice() {
 }
 
 fn sideline(world: &mut World, broker: i32) {
-    let level = FeatureLevel::V5;
+    let level = FeatureLevel::FLOOR;
     let raised = world.apply(&Command::SetFeatureLevel { level });
     raised.expect("raised");
     let peers = BTreeSet::from([BrokerId(3)]);
@@ -231,7 +231,7 @@ fn replicas_leave_only_a_broker_that_has_much_less_space_than_another() {
 fn an_empty_broker_is_filled_early_once_three_others_hold_replicas() {
     for (holders, is_early) in [(&[1, 2, 3][..], true), (&[1, 2][..], false)] {
         let mut world = World::new(4);
-        let level = FeatureLevel::V3;
+        let level = FeatureLevel::FLOOR;
         let raised = world.apply(&Command::SetFeatureLevel { level });
         raised.expect("raised");
         world.create(1, 8, holders, 2);

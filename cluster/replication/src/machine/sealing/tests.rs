@@ -96,7 +96,7 @@ impl Driver {
         apply(image, index, command).expect("legal");
     }
 
-    /// The broker returns with an intact directory, at feature level 3.
+    /// The broker returns with an intact directory.
     fn restart(&mut self, broker: i32, is_clean: bool) {
         let before = Some(self.member(broker).incarnation);
         self.restart_with(broker, before, before.filter(|_| !is_clean));
@@ -108,7 +108,7 @@ impl Driver {
         intact: Option<Incarnation>,
         directory_life: Option<Incarnation>,
     ) {
-        let level = FeatureLevel::V3;
+        let level = FeatureLevel::FLOOR;
         self.apply(&Command::SetFeatureLevel { level });
         let known = self.image.brokers.get(&BrokerId(broker));
         let known = known.expect("registered").clone();

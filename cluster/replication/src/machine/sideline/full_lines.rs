@@ -155,7 +155,7 @@ impl FullLines {
         let Some(first) = lasting.first() else {
             return false;
         };
-        // A node of release 0.5.0 sends no rates, so its lines are judged by their delays alone.
+        // The lines of a node whose rates have not arrived are judged by their delays alone.
         let has_rates = lasting
             .iter()
             .flatten()

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_metadata::{Broker, FeatureLevel, Image, Sideline};
+use mainstem_metadata::{Broker, Image, Sideline};
 use mainstem_record::{BrokerId, Member};
 
 use super::{
@@ -108,9 +108,6 @@ impl Judge {
         now: Duration,
     ) -> Vec<Change> {
         self.nodes.retain(|member, _| image.is_current(*member));
-        if image.feature_level < FeatureLevel::V5 {
-            return Vec::new();
-        }
 
         for node in self.nodes.values_mut() {
             node.report.take_if(|(_, at)| now >= *at + self.patience);

@@ -35,7 +35,7 @@ pub(crate) enum Outcome {
     /// The peer has answered. A busy node says nothing about itself.
     Answered(Option<ProbeAnswer>),
     /// The peer answers, but neither serves nor sends probes. Such a node is still opening its
-    /// partitions, or runs an older release.
+    /// partitions.
     NotProbing,
     Failed,
 }

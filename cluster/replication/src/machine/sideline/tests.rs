@@ -26,7 +26,7 @@ const FULL_RATE: u64 = 100_000;
 struct Node {
     member: Member,
     probes: Probes,
-    /// `None` on a node of release 0.5.0.
+    /// `None` on a node whose rates do not arrive.
     meter: Option<Meter>,
     standing: Standing,
     verdict: Verdict,
@@ -40,6 +40,8 @@ struct Cluster {
     now: Duration,
     image: Image,
     judge: Judge,
+    /// False if the controller leaves the nodes to their own judgement.
+    sidelines_nodes: bool,
     voters: BTreeSet<BrokerId>,
     nodes: BTreeMap<i32, Node>,
     cuts: Vec<(i32, i32)>,
@@ -59,6 +61,7 @@ impl Cluster {
             now: Duration::ZERO,
             image: Image::default(),
             judge: Judge::new(PATIENCE_MIN),
+            sidelines_nodes: true,
             voters: (1..=brokers).map(BrokerId).collect(),
             nodes: BTreeMap::new(),
             cuts: Vec::new(),
@@ -68,7 +71,7 @@ impl Cluster {
             stopped: BTreeSet::new(),
             changes: 0,
         };
-        let level = FeatureLevel::V5;
+        let level = FeatureLevel::FLOOR;
         cluster.apply(Command::SetFeatureLevel { level });
         for id in 1..=brokers + gateways {
             cluster.register(id, id > brokers);
@@ -235,6 +238,10 @@ impl Cluster {
                     self.measure(id);
                 }
             }
+            if !self.sidelines_nodes {
+                continue;
+            }
+
             let quorum = Quorum {
                 controller: BrokerId(1),
                 voters: &|| self.voters.clone(),
@@ -524,12 +531,11 @@ fn a_slow_broker_returns_at_once_if_it_is_needed_and_then_reports_its_symptom() 
 }
 
 #[test]
-fn nobody_is_sidelined_below_level_5_and_both_nodes_report_the_cut() {
+fn a_cut_for_which_nobody_is_sidelined_is_reported() {
     let mut cluster = Cluster::new(3, 0);
-    cluster.image.feature_level = FeatureLevel::V4;
+    cluster.sidelines_nodes = false;
     cluster.cuts = vec![(2, 3)];
     cluster.run(20);
-    assert_eq!(cluster.changes, 0);
     let peers = BTreeSet::from([BrokerId(3)]);
     assert_eq!(
         cluster.nodes[&2].verdict.unrelieved,
@@ -540,7 +546,7 @@ fn nobody_is_sidelined_below_level_5_and_both_nodes_report_the_cut() {
 #[test]
 fn a_node_without_a_controller_judges_itself() {
     let mut cluster = Cluster::new(3, 0);
-    cluster.image.feature_level = FeatureLevel::V4;
+    cluster.sidelines_nodes = false;
     cluster.cuts = vec![(1, 3)];
     cluster.run(3);
     assert_eq!(cluster.nodes[&3].verdict.unable, Some(Unable::LeftBehind));

@@ -8,7 +8,7 @@ mod tier;
 use std::time::Duration;
 
 use mainstem_log::{Ack, Chunk, ReplicaAppend, Role, Sought};
-use mainstem_metadata::{Command, FeatureLevel, RemoveCopy};
+use mainstem_metadata::{Command, RemoveCopy};
 use mainstem_record::{BrokerId, Offset, TimestampMs};
 use mainstem_simulation::{Dice, HostId, World, run};
 
@@ -304,19 +304,12 @@ fn segment_that_is_corrupt_everywhere_is_rebuilt_from_the_sound_parts() {
     });
 }
 
-fn raise_level(meta: &Meta) {
-    for level in [FeatureLevel::V2, FeatureLevel::V3] {
-        assert!(meta.apply(&Command::SetFeatureLevel { level }));
-    }
-}
-
 #[test]
 fn copies_that_cannot_be_rebuilt_stay_listed_but_do_not_count() {
     run(5, |world| async move {
         let meta = Meta::default();
         let positions: [&[u64]; 3] = [&[1000, 2_500_000], &[1000], &[1000, 2_500_000]];
         let nodes = corrupt_everywhere(&world, &meta, positions).await;
-        raise_level(&meta);
         let sealed = meta.sealed()[0].clone();
         let segment = sealed.id;
         let counted = || {
@@ -342,7 +335,6 @@ fn readers_get_what_is_left_of_a_segment_and_pass_the_rest_once_every_replica_ha
     run(6, |world| async move {
         let meta = Meta::default();
         let nodes = three(&world, &meta).await;
-        raise_level(&meta);
         for bytes in [100, 200, 300] {
             nodes[0].produce(bytes).await;
         }

@@ -8,8 +8,8 @@ use mainstem_log::{
     PartitionSettings, PartitionSpec, ReplicaAppend, Role, SegmentSpec,
 };
 use mainstem_metadata::{
-    AlterIsr, Command, Image, NewSegment, NextSegment, PartitionRecord, RemoveCopy, SealAndOpen,
-    SegmentCopy, SegmentFlush, SegmentRecord, SegmentState, TopicOrigin, apply,
+    AlterIsr, Command, FeatureLevel, Image, NewSegment, NextSegment, PartitionRecord, RemoveCopy,
+    SealAndOpen, SegmentCopy, SegmentFlush, SegmentRecord, SegmentState, TopicOrigin, apply,
 };
 use mainstem_peers::{PeerAddress, Peers, PeersOptions, TlsMode};
 use mainstem_record::{
@@ -88,6 +88,9 @@ pub(super) fn spec(segment: &SegmentRecord, held: bool) -> SegmentSpec {
 impl Meta {
     /// One partition on all nodes, in which only the first is in sync.
     pub(super) fn create(&self) {
+        let level = FeatureLevel::FLOOR;
+        assert!(self.apply(&Command::SetFeatureLevel { level }));
+
         let id = self.draw_segment();
         let members: Vec<Member> = (1..=NODES).map(|id| self.register(id)).collect();
         self.apply(&Command::CreateTopic {

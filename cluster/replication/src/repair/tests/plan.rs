@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mainstem_log::SegmentInfo;
-use mainstem_metadata::{Complete, FeatureLevel, Image, PartitionRecord, SegmentState};
+use mainstem_metadata::{Complete, Image, PartitionRecord, SegmentState};
 use mainstem_record::{BrokerId, Offset, TimestampMs};
 
 use super::node::{Meta, first, partition};
@@ -14,8 +14,7 @@ fn moved() -> (Image, PartitionRecord) {
     let meta = Meta::default();
     meta.create();
     meta.register(4);
-    let (mut image, mut record) = ((*meta.image()).clone(), (*meta.record()).clone());
-    image.feature_level = FeatureLevel::V2;
+    let (image, mut record) = ((*meta.image()).clone(), (*meta.record()).clone());
     let mut sealed = record.active().expect("open").clone();
     let mut open = sealed.clone();
     (sealed.state, sealed.end) = (SegmentState::Sealed, Some(Offset(5)));

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use mainstem_metadata::{Command, FeatureLevel};
 use mainstem_record::Offset;
 use mainstem_simulation::{HostId, run};
 
@@ -18,13 +17,10 @@ const SEGMENT_BYTES: usize = 2_500_000;
 
 /// Copies `count` segments, while small reads use the same connection. Returns the time of the
 /// copies, and the longest latency of a read.
-fn copy_beside_reads(level: FeatureLevel, count: u64) -> (Duration, Duration) {
+fn copy_beside_reads(count: u64) -> (Duration, Duration) {
     run(1, move |world| async move {
         let meta = Meta::default();
         let nodes = three(&world, &meta).await;
-        for level in (2..=level.0).map(FeatureLevel) {
-            assert!(meta.apply(&Command::SetFeatureLevel { level }));
-        }
         nodes[0].produce(10).await;
         nodes[0].seal().await;
         for _ in 0..count {
@@ -61,16 +57,9 @@ fn copy_beside_reads(level: FeatureLevel, count: u64) -> (Duration, Duration) {
 #[test]
 fn copies_fill_a_thin_line_but_delay_other_traffic_little() {
     for count in [1, 6] {
-        let (took, longest) = copy_beside_reads(FeatureLevel::V7, count);
+        let (took, longest) = copy_beside_reads(count);
         assert!(longest < Duration::from_millis(100), "{count}: {longest:?}");
         let line_time = Duration::from_secs(count);
         assert!(took < line_time * 12 / 10, "{count}: {took:?}");
     }
-}
-
-/// The source may be of release 0.6.0.
-#[test]
-fn below_level_7_chunks_are_copied_whole() {
-    let (_, longest) = copy_beside_reads(FeatureLevel::V6, 6);
-    assert!(longest > Duration::from_millis(400), "{longest:?}");
 }

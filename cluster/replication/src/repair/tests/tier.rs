@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mainstem_log::ReadError;
-use mainstem_metadata::{Command, CommitTier, FeatureLevel, ManifestRef, TierChange};
+use mainstem_metadata::{Command, CommitTier, ManifestRef, TierChange};
 use mainstem_record::TimestampMs;
 
 use super::*;
@@ -29,8 +29,6 @@ fn tiered_segments_are_copied_only_once_the_tier_end_goes_back() {
     run(1, |world| async move {
         let meta = Meta::default();
         let nodes = three(&world, &meta).await;
-        let level = FeatureLevel::V2;
-        assert!(meta.apply(&Command::SetFeatureLevel { level }));
         assert!(meta.apply(&Command::AlterTopicConfigs {
             topic: partition().topic,
             set: BTreeMap::from([("remote.storage.enable".to_owned(), "true".to_owned())]),

@@ -412,9 +412,9 @@ async fn oldest_append(writes: &mut VecDeque<InFlightItem>) -> Result<Appended, 
 impl Followed {
     /// Returns the report to send, if this replica has gained or lost its readers since the last
     /// report.
-    fn readers_change<R: Replicas>(&mut self, replicas: &R) -> Option<ReadersOf> {
+    fn readers_change(&mut self) -> Option<ReadersOf> {
         let has_readers = self.log.has_readers();
-        if has_readers == self.has_readers || !replicas.may_report_readers() {
+        if has_readers == self.has_readers {
             return None;
         }
         self.has_readers = has_readers;

@@ -113,33 +113,16 @@ fn live_appends_go_before_a_backlog_that_still_fills_a_thin_line() {
     }
 }
 
-/// The follower may be of release 0.6.0.
-#[test]
-fn below_level_7_a_backlog_is_sent_in_whole_frames() {
-    run(51, |world| async move {
-        narrow(&world);
-        let start = Start {
-            may_send_slices: false,
-            ..with_cache(NO_CACHE)
-        };
-        let scene = Return::start(&world, start, 1_000_000).await;
-
-        let longest = scene.longest_live_append().await;
-        assert!(longest > Duration::from_millis(400), "{longest:?}");
-        equal(&world, &scene.lagging, &scene.follower.part(0)).await;
-    });
-}
-
 #[test]
 fn a_backlog_passes_a_long_line_about_as_fast_as_whole_frames_do() {
-    let time_to_catch_up = |may_send_slices| {
+    let time_to_catch_up = |sends_whole_frames| {
         run(52, move |world| async move {
             world.net().set_links(LinkOptions {
                 delay: Duration::from_millis(10),
                 ..LinkOptions::default()
             });
             let start = Start {
-                may_send_slices,
+                sends_whole_frames,
                 ..with_cache(NO_CACHE)
             };
             let scene = Return::start(&world, start, 100_000).await;
@@ -149,7 +132,7 @@ fn a_backlog_passes_a_long_line_about_as_fast_as_whole_frames_do() {
             scene.env.now() - began
         })
     };
-    let (sliced, whole) = (time_to_catch_up(true), time_to_catch_up(false));
+    let (sliced, whole) = (time_to_catch_up(false), time_to_catch_up(true));
     assert!(sliced < whole * 11 / 10, "{sliced:?} and {whole:?}");
 }
 

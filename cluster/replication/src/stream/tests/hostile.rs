@@ -54,7 +54,7 @@ fn hello(follower: Member, leader: Member, credit: u32) -> FollowerHello {
 /// A leader whose segment 0 has node 3 as a replica that is not in sync. It sends whole frames.
 async fn leader(world: &World) -> (Node, Segment) {
     let start = Start {
-        may_send_slices: false,
+        sends_whole_frames: true,
         ..Start::default()
     };
     let node = Node::start(world, 1, 1, start).await;
@@ -127,7 +127,7 @@ fn finished_read_is_sent_when_all_ready_partitions_are_behind() {
     run(19, |world| async move {
         let start = Start {
             tail_cache_bytes: 0,
-            may_send_slices: false,
+            sends_whole_frames: true,
             ..Start::default()
         };
         let node = Node::start(&world, 1, 1, start).await;

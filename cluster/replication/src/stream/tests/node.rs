@@ -62,7 +62,7 @@ struct Inner {
     log: Log,
     state: Mutex<State>,
     led_moved: Arc<Moved>,
-    may_send_slices: bool,
+    sends_whole_frames: bool,
 }
 
 #[derive(Default)]
@@ -80,8 +80,8 @@ pub(super) struct Start {
     /// Syncs wait until they are let go.
     pub(super) hold_syncs: bool,
     pub(super) memory_bytes: usize,
-    /// False for a cluster below feature level 7.
-    pub(super) may_send_slices: bool,
+    /// Every follower counts as in sync, and so is sent whole frames instead of a backlog.
+    pub(super) sends_whole_frames: bool,
 }
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -99,7 +99,7 @@ impl Default for Start {
             catch_up_rate: u64::MAX,
             hold_syncs: false,
             memory_bytes: 4 << 30,
-            may_send_slices: true,
+            sends_whole_frames: false,
         }
     }
 }
@@ -209,7 +209,7 @@ impl Node {
                 log: log.clone(),
                 state: Mutex::default(),
                 led_moved: Arc::default(),
-                may_send_slices: start.may_send_slices,
+                sends_whole_frames: start.sends_whole_frames,
             }),
         };
         double.feed_leaders();
@@ -570,10 +570,6 @@ impl Replicas for Double {
         }
     }
 
-    fn may_report_readers(&self) -> bool {
-        true
-    }
-
     fn follow(
         &self,
         id: PartitionId,
@@ -602,10 +598,6 @@ impl Replicas for Double {
         self.count(id, |leader, now| leader.ack(follower, leo, now))
     }
 
-    fn may_send_slices(&self) -> bool {
-        self.inner.may_send_slices
-    }
-
     fn leads(&self, id: PartitionId, segment: SegmentId) -> bool {
         let state = self.inner.state.lock();
         let leader = state.leaders.get(&id);
@@ -613,6 +605,10 @@ impl Replicas for Double {
     }
 
     fn is_in_sync(&self, id: PartitionId, segment: SegmentId, follower: Member) -> bool {
+        if self.inner.sends_whole_frames {
+            return true;
+        }
+
         let state = self.inner.state.lock();
         let leader = state.leaders.get(&id);
         leader.is_some_and(|(leader, _)| {

@@ -215,19 +215,20 @@ pub(crate) fn serve_gateways(context: &Arc<Context>) {
     let weak = Arc::downgrade(context);
     context
         .broker
-        .serve_tunnels(Box::new(move |mut caller, channel| {
+        .serve_tunnels(Box::new(move |caller, channel| {
             let Some(context) = weak.upgrade() else {
                 return;
             };
+            // Without an origin the channel lacks the user's id, and the name may have passed to
+            // another user.
+            if channel.origin().is_none() {
+                return;
+            }
+
             // No broker has a listener of this name, so no response has a leader hint.
             let mut shared = ConnectionState::new(context.clone(), Arc::from(""), channel.ending());
             shared.origin = channel.origin().cloned();
             context.env.spawn("relayed connection", async move {
-                if shared.origin.is_none()
-                    && !Box::pin(crate::gateway::identity::bind(&shared.context, &mut caller)).await
-                {
-                    return;
-                }
                 let mut client = Client::new(caller);
                 client.is_relayed = true;
                 pipeline(&shared, channel.id(), &channel, &channel, &mut client, None).await;

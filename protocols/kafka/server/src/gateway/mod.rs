@@ -13,7 +13,6 @@
 //!
 //! ACLs are checked by the handler that serves a part. Quotas are charged at the gateway only.
 
-pub(crate) mod identity;
 mod merger;
 mod order;
 mod produce;

@@ -9,7 +9,7 @@ use mainstem_record::BrokerId;
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 
-use super::{identity, order::ProduceOrder, share::Sessions};
+use super::{order::ProduceOrder, share::Sessions};
 use crate::{chain::Chain, context::Call, frame::LENGTH_BYTES};
 
 /// The most memory that is reserved for a response before the bytes arrive.
@@ -67,22 +67,9 @@ impl Upstreams {
         broker: BrokerId,
         traffic: Traffic,
     ) -> Option<Arc<Channel>> {
-        let level = call.context.broker.image().feature_level;
-        let opening = call.context.tunnels.open(
-            broker,
-            traffic,
-            call.caller,
-            Some((call.listener, self.generation)),
-        );
-        let channel = Box::pin(opening).await?;
-        let is_usable = Box::pin(identity::confirm(
-            call.context,
-            call.caller,
-            level,
-            &channel,
-        ))
-        .await;
-        is_usable.then(|| Arc::new(channel))
+        let tunnels = &call.context.tunnels;
+        let opening = tunnels.open(broker, traffic, call.caller, call.listener, self.generation);
+        Box::pin(opening).await.map(Arc::new)
     }
 }
 

@@ -79,14 +79,6 @@ async fn find(call: &Call<'_>, key_type: i8, key: &str) -> Found {
             let authorized = call.authorize(Resource::Group(key));
             authorized.and_then(|()| groups.coordinator_of(key))
         }
-        // librdkafka and the Java client treat this error as fatal, so the application does not
-        // wait for a coordinator that never comes.
-        KEY_TYPE_TRANSACTION if !transactions.is_enabled() => {
-            return rejected(
-                ErrorCode::TransactionalIdAuthorizationFailed,
-                "transactions are not supported until all nodes of the cluster are upgraded",
-            );
-        }
         KEY_TYPE_TRANSACTION => match call.authorize(Resource::TransactionalId(key)) {
             Ok(()) => transactions.coordinator_of(key).await,
             Err(code) => Err(code),

@@ -98,7 +98,7 @@ async fn elected(
     ids.dedup();
 
     let give_up = give_up(call, request.timeout_ms);
-    let outcomes = call.broker().elect_leaders(election, &ids, give_up).await?;
+    let outcomes = call.broker().elect_leaders(election, &ids, give_up).await;
 
     let unknown = Err(ErrorCode::UnknownTopicOrPartition.into());
     let results = asked.iter().map(|topic| {

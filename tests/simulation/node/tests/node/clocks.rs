@@ -279,17 +279,6 @@ fn a_node_that_learns_the_time_keeps_its_data_also_after_a_restart() {
 }
 
 #[test]
-fn a_node_that_is_held_at_level_3_keeps_its_data_while_it_runs() {
-    mainstem_simulation::run(2, |world| async move {
-        let site = Site::start(&world, 1, &[("mainstem.feature.level.max", "3")]).await;
-        site.fill().await;
-        site.jump(ONE, 30).await;
-        let left = site.left().await;
-        assert!(left.record && left.offset && left.session, "{left:?}");
-    });
-}
-
-#[test]
 fn a_start_with_a_clock_that_is_ahead_deletes_nothing_before_its_correction() {
     for count in [1, 3] {
         mainstem_simulation::run(3, |world| async move {

@@ -152,11 +152,10 @@ impl Scenario {
 }
 
 /// The seed decides whether the clients are at a gateway, and whether the readings are retained.
-async fn run(world: World, seed: u64, feature_level: &str) -> Received {
+async fn run(world: World, seed: u64) -> Received {
     let (has_gateway, is_retained) = (seed % 2 == 1, seed % 3 == 1);
-    let flags = [("mainstem.feature.level.max", feature_level)];
-    let mut configs = node::configs(3, &flags);
-    configs.extend(node::gateways(3, has_gateway.into(), &flags));
+    let mut configs = node::configs(3, &[]);
+    configs.extend(node::gateways(3, has_gateway.into(), &[]));
     let mut nodes = Nodes::new(&world, configs);
     for host in nodes.hosts() {
         nodes.start(host);
@@ -213,7 +212,7 @@ fn assert_same(reader: &str, got: &[u32], sent: &[u32]) {
 #[test]
 fn planned_handovers_neither_lose_nor_repeat_nor_reorder_a_reading() {
     seeds::all("handover", SEEDS.count(), |seed| {
-        let got = mainstem_simulation::run(seed, |world| run(world, seed, "6"));
+        let got = mainstem_simulation::run(seed, |world| run(world, seed));
         assert_same("Kafka", &got.kafka, &got.sent);
         assert_same("the subscriber", &got.subscriber, &got.sent);
         assert_same("the only member", &got.only_member, &got.sent);
@@ -222,18 +221,4 @@ fn planned_handovers_neither_lose_nor_repeat_nor_reorder_a_reading() {
         together.sort_unstable();
         assert_same("the pair", &together, &got.sent);
     });
-}
-
-#[test]
-fn below_level_6_readings_are_lost_and_none_is_repeated() {
-    // A loss needs a reading in flight at the right moment, which not every schedule has.
-    let has_lost = (3..12).any(|seed| {
-        let got = mainstem_simulation::run(seed, |world| run(world, seed, "5"));
-        for readings in [&got.kafka, &got.subscriber, &got.only_member] {
-            assert!(readings.is_sorted_by(|one, next| one < next), "seed {seed}");
-        }
-
-        got.only_member.len() < got.kafka.len() && got.kafka.len() < got.sent.len()
-    });
-    assert!(has_lost);
 }

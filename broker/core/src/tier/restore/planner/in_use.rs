@@ -6,7 +6,7 @@
 //! knows the route.
 
 use mainstem_metadata::{
-    FeatureLevel, Image, Topic,
+    Image, Topic,
     mqtt_routes::{CLOSURE_TOPIC, MqttRoute},
 };
 
@@ -22,8 +22,7 @@ fn loser<'i>(
     loses_topics: LosesTopics,
     counts: impl Fn(&Topic) -> bool,
 ) -> Option<&'i str> {
-    if !route.is_active() || route.topic == CLOSURE_TOPIC || image.feature_level < FeatureLevel::V3
-    {
+    if !route.is_active() || route.topic == CLOSURE_TOPIC {
         return None;
     }
     let mut topics = image.topics_by_id.values().map(|topic| &**topic);
@@ -53,9 +52,7 @@ pub fn check_route_fits(
     loses_topics: LosesTopics,
     counts: impl Fn(&Topic) -> bool,
 ) -> Result<(), RouteConflict> {
-    if image.feature_level >= FeatureLevel::V3
-        && let Some(older) = image.mqtt_routes.unsettled().first()
-    {
+    if let Some(older) = image.mqtt_routes.unsettled().first() {
         return Err(RouteConflict::Unsettled {
             filter: older.pattern.filter().to_owned(),
         });
@@ -79,7 +76,10 @@ pub fn check_route_fits(
 mod tests {
     use std::sync::Arc;
 
-    use mainstem_metadata::mqtt_routes::{Boundary, RoutePattern, RouteTable};
+    use mainstem_metadata::{
+        FeatureLevel,
+        mqtt_routes::{Boundary, RoutePattern, RouteTable},
+    };
 
     use super::*;
 
@@ -102,7 +102,7 @@ mod tests {
     fn no_route_is_restored_while_a_change_is_unsettled() {
         let is_accepted = |filter: &str, is_settled: bool| {
             let image = Image {
-                feature_level: FeatureLevel::V3,
+                feature_level: FeatureLevel::FLOOR,
                 mqtt_routes: Arc::new(RouteTable::from(vec![Arc::new(route("a/#", is_settled))])),
                 ..Image::default()
             };

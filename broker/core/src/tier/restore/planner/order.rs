@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use mainstem_metadata::{
-    FeatureLevel, Image,
+    Image,
     mqtt_routes::{CLOSURE_TOPIC, MqttRoute, RestoreStep, restore_order},
 };
 use mainstem_record::{Offset, TopicId};
@@ -39,10 +39,6 @@ pub(super) fn check(
     existing: impl Fn(usize) -> Option<u64>,
     is_partial: bool,
 ) -> Result<(), RouteConflict> {
-    if image.feature_level < FeatureLevel::V3 {
-        return Ok(());
-    }
-
     let steps = restore_order(image, source);
     let version_here = |&(at, _, step): &Step<'_>| {
         let added = existing(at)?;
@@ -187,7 +183,10 @@ pub(in crate::tier::restore) fn needs_offsets(wanted: &[MqttRoute], route: &Mqtt
 
 #[cfg(test)]
 mod tests {
-    use mainstem_metadata::mqtt_routes::{Boundary, RoutePattern};
+    use mainstem_metadata::{
+        FeatureLevel,
+        mqtt_routes::{Boundary, RoutePattern},
+    };
     use uuid::Uuid;
 
     use super::*;
@@ -241,7 +240,7 @@ mod tests {
     #[test]
     fn crossed_boundaries_must_come_back_in_order() {
         let image = Image {
-            feature_level: FeatureLevel::V3,
+            feature_level: FeatureLevel::FLOOR,
             ..Image::default()
         };
         // The older change waits for the topic a up to offset 5.

@@ -92,7 +92,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
         let replicas = &self.session.replicas;
         // The check runs for each batch, so that the leader knows of the readers before the batch
         // can be committed.
-        self.readers.extend(followed.readers_change(replicas));
+        self.readers.extend(followed.readers_change());
 
         let queued = replicas
             .append(id, segment, append.at, append.batches)

@@ -3,7 +3,7 @@
 //! No acknowledgement to a producer waits for these segments. They take turns to fill one Append
 //! frame at a time, which is sent in slices as a [`DelayLimit`] allows. Live frames pass between the
 //! slices, so they need not wait even for one large batch. A segment is live again once a frame has
-//! reached its log end. Below feature level 7 there are no slices, and all segments count as live.
+//! reached its log end.
 //!
 //! A follower must gain on its leader, or it would never rejoin the ISR. So the backlog is allowed
 //! a longer delay after each period in which it was not sent much faster than it grew, and a
@@ -122,9 +122,8 @@ impl<R: Replicas> Sender<'_, R> {
         // holds back the high watermark already.
         let ends = sent.log.ends();
         let replicas = &self.leaders.replicas;
-        let is_lagging = sent.next < ends.committed_end
-            && !replicas.is_in_sync(id, sent.segment, self.follower)
-            && replicas.may_send_slices();
+        let is_lagging =
+            sent.next < ends.committed_end && !replicas.is_in_sync(id, sent.segment, self.follower);
 
         if is_lagging {
             sent.queue = SendQueue::Lagging;

@@ -70,7 +70,6 @@ async fn answer(
     request: &ConsumerGroupHeartbeatRequest,
 ) -> Result<ConsumerHeartbeatAnswer, GroupError> {
     let groups = call.broker().groups();
-    groups.check_consumer_protocol()?;
     call.authorize(Resource::Group(&request.group_id))?;
     for topic in request.subscribed_topic_names.iter().flatten() {
         call.authorize_as(Operation::Describe, Resource::Topic(topic))?;

@@ -48,7 +48,7 @@ async fn start(world: &World, has_gateway: bool) -> RefCell<Nodes> {
     }
     let nodes = RefCell::new(nodes);
     until_well(&nodes, STARTS).await;
-    // A lower feature level has no late wills.
+    // The cluster settles before the first client connects.
     world.clock().sleep(Duration::from_secs(5)).await;
     nodes
 }

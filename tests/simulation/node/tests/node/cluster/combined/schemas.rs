@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use mainstem_broker::Broker;
 use mainstem_broker_core::topics::{NewTopic, Replicas};
 use mainstem_metadata::{
-    Command, FeatureLevel, TopicOrigin,
+    Command, TopicOrigin,
     schemas::{AlterSchema, OnInvalid, SchemaFile, SchemaFormat, SchemaVersion, TopicSchema},
 };
 use mainstem_simulation::Dice;
@@ -31,7 +31,6 @@ const PREFIX: &str = "\0\0\0\0\x07";
 /// an id, so this proposes the command itself.
 async fn switch_framing(broker: Broker) -> Option<()> {
     let core = broker.core();
-    (core.image().feature_level >= FeatureLevel::V5).then_some(())?;
     for (name, origin) in [
         (TOPIC, TopicOrigin::Mqtt),
         (DEAD_LETTERS, TopicOrigin::DeadLetters),
