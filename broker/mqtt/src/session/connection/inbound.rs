@@ -147,11 +147,7 @@ impl Session {
             candidate => {
                 let count = match forwarded {
                     _ if is_sent_retained => 1,
-                    Some(_)
-                        if rest.len() == 0 || !self.connections.core.routing.forwards_bursts() =>
-                    {
-                        1
-                    }
+                    Some(_) if rest.len() == 0 => 1,
                     _ => self.join_burst(&mut append, publish, &destination, rest, None),
                 };
                 let publisher = &self.connections.publisher;
