@@ -49,9 +49,10 @@ pub struct IncarnationFile {
     env: Env,
     path: PathBuf,
     boot_id: Option<String>,
-    /// The boot id and the mount of the directory, which together name one page cache.
+    /// The boot id and the mount of the directory, which together name one page cache. A failed
+    /// volume cannot record its own failure, and loses its page cache without a reboot when it is
+    /// mounted again.
     boot_and_mount: Option<String>,
-    notes_mount: bool,
     /// The file's content. The lock is held during a write, so that the file is never older than
     /// this value.
     note: Arc<Mutex<Note>>,
@@ -114,7 +115,6 @@ impl IncarnationFile {
             Ok(Self {
                 boot_and_mount: both.map(|(boot_id, mount)| format!("{boot_id} {mount}")),
                 boot_id,
-                notes_mount: false,
                 note: Arc::new(Mutex::new(note)),
                 env: world,
                 path,
@@ -122,14 +122,6 @@ impl IncarnationFile {
         };
         let loaded = env.blocking("incarnation file", load).await;
         loaded.unwrap_or(Err(MetadataError::ShuttingDown))
-    }
-
-    /// Makes [`IncarnationFile::begin`] record the mount too. A failed volume cannot record its own
-    /// failure, and loses its page cache without a reboot when it is mounted again.
-    #[must_use]
-    pub fn noting_mount(mut self) -> Self {
-        self.notes_mount = true;
-        self
     }
 
     /// Returns the proof for the registration that follows `current`.
@@ -217,12 +209,8 @@ impl IncarnationFile {
         let store = move || {
             let mut note = file.note.lock();
             let before = note.clone();
-            let with_mount = if file.notes_mount {
-                file.boot_and_mount.clone()
-            } else {
-                None
-            };
-            change(&mut note, &with_mount.or_else(|| file.boot_id.clone()));
+            let page_cache = file.boot_and_mount.clone().or_else(|| file.boot_id.clone());
+            change(&mut note, &page_cache);
 
             let written = write(&file.env, &file.path, &note);
             if written.is_err() && !note.doubtful {

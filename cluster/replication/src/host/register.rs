@@ -42,9 +42,7 @@ impl Registration<'_> {
         self,
     ) -> Result<(Member, IncarnationFile, bool), ReplicationError> {
         let broker = BrokerId(self.config.node_id);
-        let incarnation_file = IncarnationFile::load(self.env, &self.config.data_dir)
-            .await?
-            .noting_mount();
+        let incarnation_file = IncarnationFile::load(self.env, &self.config.data_dir).await?;
 
         // The request is repeated with the same id until it has a result, so that it takes effect
         // only once (R1).
