@@ -195,10 +195,7 @@ fn every_method_denies_a_caller_without_the_right() {
             ("mainstem.bootstrap.password.file", PASSWORD_FILE),
         ];
         let cluster = Cluster::start_nodes(world, 1, flags).await;
-        let is_loaded = |it: Broker| async move {
-            it.groups().check_consumer_protocol().ok()?;
-            it.groups().list(&caller(), &[], &[]).ok()
-        };
+        let is_loaded = |it: Broker| async move { it.groups().list(&caller(), &[], &[]).ok() };
         cluster.ask("groups are loaded", is_loaded).await;
         let broker = &cluster.nodes[&1].broker;
         let groups = broker.groups();
