@@ -6,11 +6,10 @@
 mod configuration;
 mod damaged_log;
 mod file_limits;
-mod full_disk;
 mod hostile_kafka;
 mod hostile_mqtt;
 mod hostile_websocket;
+mod needs_tools;
 mod removed_files;
 mod schedulers;
 mod start_and_stop;
-mod sync_before_ack;

@@ -26,7 +26,7 @@ mod disk;
 mod metrics;
 mod net;
 mod seeds;
-mod slow;
+mod slow_tasks;
 mod tasks;
 mod trace;
 mod world;
@@ -40,7 +40,7 @@ pub use net::{
     Step, schedule,
 };
 pub use seeds::{Seeds, each_seed, first_failure, seeds};
-pub use slow::{SlowTasks, Stall};
+pub use slow_tasks::{SlowTasks, Stall};
 pub use tasks::SimTasks;
 pub use trace::Trace;
 pub use world::{Process, World, run};

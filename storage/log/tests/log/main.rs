@@ -37,7 +37,7 @@ mod replicas;
 mod rolling;
 mod salvage;
 mod scrub;
-mod seeded;
+mod seeds;
 mod selecting;
 mod sim;
 mod space;

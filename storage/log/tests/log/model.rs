@@ -14,7 +14,7 @@ use mainstem_record::{Codec, Offset, TimestampMs};
 use mainstem_simulation::{self as simulation, Dice, Faults, Process, Seeds, SimFs, run};
 
 use crate::{
-    seeded::each_seed,
+    seeds::each_seed,
     support::{
         append, assert_undamaged, batch_of, encoded, options, partition_id, read_batches,
         records_of, segment_spec, settings,

@@ -11,7 +11,7 @@ use mainstem_simulation::{Dice, Process, SimFs, World, run as simulate};
 
 use super::{CHUNK_BYTES, Source, bytes_of, path_of, replica_spec, source, write};
 use crate::{
-    seeded::each_seed,
+    seeds::each_seed,
     support::{damage, options},
 };
 

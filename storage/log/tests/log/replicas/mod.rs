@@ -14,7 +14,7 @@ mod rejected;
 
 use mainstem_simulation::run;
 
-use crate::seeded::each_seed;
+use crate::seeds::each_seed;
 use cluster::Cluster;
 
 /// Seeds of an ordinary run.

@@ -10,7 +10,7 @@ use mainstem_simulation::Dice;
 
 use super::{Got, Rig, keyed, records_in};
 use crate::{
-    seeded::each_seed,
+    seeds::each_seed,
     support::{assert_undamaged, run},
     transactions::marker,
 };

@@ -29,7 +29,7 @@ mod writer;
 
 use mainstem_simulation::{Counts, Seeds, run};
 
-use crate::seeded::each_seed;
+use crate::seeds::each_seed;
 use world::{Report, Sim};
 
 const SEEDS: Seeds = Seeds {

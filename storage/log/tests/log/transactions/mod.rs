@@ -22,7 +22,7 @@ use mainstem_record::{
 use mainstem_simulation::{Dice, Faults, SimFs};
 
 use crate::{
-    seeded::each_seed,
+    seeds::each_seed,
     support::{assert_undamaged, batch, options, partition_id, run, segment_spec, spec, start},
 };
 
