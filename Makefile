@@ -100,21 +100,12 @@ tools:
 ##@ Test
 
 SIMULATIONS = package(mainstem-simulation-*)
-# The Rust tests that need strace, a mount or an S3 server.
-EXTRA_TESTS = binary(end_to_end) & (test(sync_before_ack::) | test(full_disk::)) | test(hot_paths_stay) | test(s3::s3_conforms)
-# The slow Rust tests that guard data or access. Each of their features has a quicker test in `make test`.
-SLOW_TESTS = test(hostile_bytes_neither_panic) | test(ranges_behave_as_their_single_records) \
-	| test(selecting_reads_equal_a_full_scan) | test(crashes_at_any_moment_lap_after_lap) \
-	| test(new_subscriber_gets_what_was_acknowledged_last) | test(node_that_catches_up_gives_new_subscribers) \
-	| $(SIMULATIONS) & (test(chaos::nodes_keep) | test(cluster::combined::) | test(tier::power_cuts::) \
-		| test(clusters_keep_records_and_order) | test(clusters_keep_every_record) | test(clusters_keep_delayed) \
-		| test(clusters_keep_the_promise) | test(clusters_keep_their_history) | test(whole_committed_transactions) \
-		| test(qos0::no_offset_is_used_twice) | test(partial_tails::) | test(acknowledged_changes_hold) | test(acls_beyond_one_command) \
-		| test(one_clock_of_three) | test(a_start_with_a_clock_that_is_ahead_deletes) | test(whose_clocks_are_all_set) \
-		| test(cluster::half_working::) & not (test(two_nodes_lose_each_other) | test(node_has_a_slow_disk)))
-# More such tests. `make test-extra` leaves them out too, because `make test-durability` runs their seeds and more.
-DURABILITY_TESTS = test(clusters_keep_what_they_acknowledged) | test(crashes::nothing_acknowledged) | test(promises::cluster::)
-QUICK = not ($(EXTRA_TESTS) | $(SLOW_TESTS) | $(DURABILITY_TESTS))
+# A Rust test says when it runs by the modules that it is in. docs/internals/testing.md has the table.
+NEEDS_TOOLS = test(/\bneeds_tools::/)
+SLOW = test(/\bslow::/)
+DURABILITY = test(/\bdurability::/)
+SEEDED = test(/\bseeded::/)
+QUICK = not ($(NEEDS_TOOLS) | $(SLOW))
 
 # Simulations run in virtual time, so they can use what the other tests leave of the cores.
 test: tools ## test every feature once, with real clients; needs Python, and no root
@@ -138,12 +129,14 @@ smoke:
 test-extra: clients-install test-binary slow-rust extra-rust extra-clients ## the rest of `make unit` and `make clients`: Java, Node.js, the browser, S3
 
 # With the binary's package, cargo could copy the binary again while the client tests run it.
+BESIDE_CLIENTS = --workspace --exclude mainstem --profile background
 slow-rust:
-	@$(NEXTEST) --workspace --exclude mainstem --profile background -E '$(SLOW_TESTS)'
+	@$(NEXTEST) $(BESIDE_CLIENTS) -E '$(SLOW) & not ($(DURABILITY) | $(NEEDS_TOOLS))'
 
+# Also runs the slow tests of the binary's package, which BESIDE_CLIENTS excludes.
 extra-rust:
 	@./scripts/need-tools strace
-	@$(NEXTEST) --workspace -E '$(EXTRA_TESTS)'
+	@$(NEXTEST) --workspace -E '$(NEEDS_TOOLS) | package(mainstem) & $(SLOW)'
 
 extra-clients:
 	@$(CLIENTS) -n 4 -m 'not chaos and not long' --smoke=skip
@@ -152,12 +145,11 @@ extra-clients:
 # These tests load their clusters, so only two run at a time.
 DURABILITY_FILES = test_cluster_chaos.py test_cluster_drain.py test_cluster_power.py test_cluster_rolling.py \
 	test_tier_upload.py test_transactions_chaos.py test_mqtt_qos2_chaos.py test_slow_syncs.py
-DURABILITY_CRATES = $(call only,simulation-node) -p mainstem-log -p mainstem-replication
 test-durability: clients-install test-binary ## the long tests that look for lost data, on the test binary: about 10 minutes
 	@./scripts/beside durability-rust durability-clients
 
 durability-rust:
-	@BROKER_LONG=1 $(NEXTEST) $(DURABILITY_CRATES) --profile durability
+	@BROKER_LONG=1 $(NEXTEST) $(BESIDE_CLIENTS) -E '$(DURABILITY)'
 
 durability-clients:
 	@BROKER_SEED=$(or $(BROKER_SEED),1) $(CLIENTS) -n 2 -m long $(DURABILITY_FILES)
@@ -166,14 +158,15 @@ durability-clients:
 test-long: test-binary build clients-install test-scheduler ## more seeds, planted bugs, rule switches, the client matrix, 20 faults
 	@./scripts/need-tools strace
 	@./scripts/check-test-switches "$(TEST_BINARY)" "$(BINARY)"
-	@BROKER_LONG=1 $(NEXTEST) --workspace --profile long
+	@BROKER_LONG=1 $(NEXTEST) --workspace --profile background --run-ignored only
+	@BROKER_LONG=1 $(NEXTEST) --workspace --profile background -E '$(SEEDED) | $(DURABILITY)'
 	@for scheduler in mainstem tokio; do BROKER_SCHEDULER=$$scheduler $(NEXTEST) $(call only,mainstem) --test end_to_end || exit; done
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests test_matrix.py
 	@BROKER_BINARY="$(BINARY)" BROKER_SEED=$(or $(BROKER_SEED),1) ./scripts/client-tests -n 3 --dist loadfile -m long --ignore test_matrix.py
 
 test-properties: tools ## the property tests with new cases, for MINUTES (10)
 	@names=$$(git grep -l 'proptest! {' -- '*.rs' | xargs sed -sn '/proptest! {/,/^}/s/^ *fn \(\w*\)(.*/\1/p' | paste -sd '|'); \
-		env -u PROPTEST_RNG_SEED $(NEXTEST) $(PACKAGES) --ignore-default-filter --fail-fast --stress-duration $(or $(MINUTES),10)m -E "test(/\b($$names)$$/)"
+		env -u PROPTEST_RNG_SEED $(NEXTEST) $(PACKAGES) --run-ignored all --fail-fast --stress-duration $(or $(MINUTES),10)m -E "test(/\b($$names)$$/)"
 
 test-scheduler: tools ## the model check of the scheduler's wake-ups
 	@RUSTFLAGS="$$RUSTFLAGS --cfg scheduler_model" $(CARGO) test --profile model --locked -p mainstem-env --lib scheduler::model
@@ -184,7 +177,7 @@ test-binary: tools
 
 unit: tools ## run the Rust tests; of one crate with CRATE=broker, by name with FILTER=text
 	@$(if $(filter-out tests mainstem-tests mainstem,$(CRATE)),,./scripts/need-tools strace)
-	@$(NEXTEST) $(PACKAGES) $(ARGS) $(if $(FILTER),--ignore-default-filter $(FILTER))
+	@$(NEXTEST) $(PACKAGES) $(ARGS) $(if $(FILTER),--run-ignored all $(FILTER))
 
 clients: clients-install test-binary ## whole-binary tests with real clients; by name with FILTER=text
 	@./scripts/need-tools strace
@@ -211,18 +204,21 @@ chaos: build clients-install ## faults in a real cluster under load, for an hour
 chaos-log: build clients-install ## 200 rounds (BROKER_ROUNDS) of kill -9 under load, everything checked (long)
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests test_chaos_log.py -m chaos -s
 
-SIM_ = cluster::clusters_keep
-SIM_transactions = whole_committed_transactions
-SIM_combined = features_keep_their_promises_together
-SIM_half-working = clients_are_served_under_random_defects
-SIM_overload = overload::
-SIM_tier = tiered_clusters_keep_their_history
+# Unlike `cargo test`, nextest fails if no test matches.
+CAMPAIGN = BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) nextest run --locked --cargo-profile sim --profile campaign --no-capture
+# The module that each CASE runs.
+SIM_ = cluster::slow
+SIM_transactions = cluster::transactions::slow
+SIM_combined = cluster::combined::slow
+SIM_half-working = cluster::half_working::slow
+SIM_overload = overload::seeded
+SIM_tier = cluster::tier::slow
 sim: tools ## clusters under random faults in virtual time: SEEDS (200, or 5000..6000); CASE=transactions, tier, half-working, overload or combined
-	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-node \
-		$(or $(SIM_$(CASE)),$(error CASE must be empty or one of transactions tier half-working overload combined)) -- --nocapture
+	@$(CAMPAIGN) -p mainstem-simulation-node \
+		-E 'test(/^$(or $(SIM_$(CASE)),$(error CASE must be empty or one of transactions tier half-working overload combined))::/)'
 
 sim-metadata: tools ## the same for metadata quorums: SEEDS (200; a second each)
-	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-cluster proposals -- --nocapture
+	@$(CAMPAIGN) -p mainstem-simulation-cluster -E 'test(/^chaos::seeded::/) | test(/^far::proposals::/)'
 
 fuzz: tools ## hostile bytes for every parser, FUZZ_SECONDS (60) each
 	@FUZZ_FAILURES="$(CARGO_TARGET_DIR)/fuzz" $(CARGO) run --profile sim --locked -p mainstem-fuzz -- $(ARGS)

@@ -34,39 +34,43 @@ const PASSES_MIN: u32 = 4;
 /// A path that is over its budget gets this many passes before it fails.
 const PASSES_MAX: u32 = 40;
 
-#[test]
-fn hot_paths_stay_within_their_budgets() {
-    if !mainstem_tests::trace::has_strace() {
-        return;
-    }
-    let mut node = CountedNode::start();
-    let mut exceeded = Vec::new();
-    for (number, &(load, allocations_max, calls_max)) in BUDGETS.iter().enumerate() {
-        let mut step = load.connect(&node, &format!("path-{number}"));
-        let per_message =
-            |count: u64| count as f64 / f64::from(load.steps() * load.messages_per_step());
-        let (mut allocations, mut calls) = (f64::MAX, f64::MAX);
-        let mut is_within = false;
-        for pass in 1..=PASSES_MAX {
-            let before = node.counts();
-            (0..load.steps()).for_each(|_| step());
-            let after = node.counts();
-            allocations = allocations.min(per_message(after.allocations - before.allocations));
-            calls = calls.min(per_message(after.system_calls - before.system_calls));
-            is_within = allocations <= allocations_max && calls <= calls_max;
-            if is_within && pass >= PASSES_MIN {
-                break;
+mod needs_tools {
+    use super::*;
+
+    #[test]
+    fn hot_paths_stay_within_their_budgets() {
+        if !mainstem_tests::trace::has_strace() {
+            return;
+        }
+        let mut node = CountedNode::start();
+        let mut exceeded = Vec::new();
+        for (number, &(load, allocations_max, calls_max)) in BUDGETS.iter().enumerate() {
+            let mut step = load.connect(&node, &format!("path-{number}"));
+            let per_message =
+                |count: u64| count as f64 / f64::from(load.steps() * load.messages_per_step());
+            let (mut allocations, mut calls) = (f64::MAX, f64::MAX);
+            let mut is_within = false;
+            for pass in 1..=PASSES_MAX {
+                let before = node.counts();
+                (0..load.steps()).for_each(|_| step());
+                let after = node.counts();
+                allocations = allocations.min(per_message(after.allocations - before.allocations));
+                calls = calls.min(per_message(after.system_calls - before.system_calls));
+                is_within = allocations <= allocations_max && calls <= calls_max;
+                if is_within && pass >= PASSES_MIN {
+                    break;
+                }
+            }
+            let line = format!(
+                "{load:?}: {allocations:.2} allocations (budget {allocations_max}), \
+                 {calls:.2} system calls (budget {calls_max})"
+            );
+            println!("{line}");
+            assert!(calls > 0.0, "strace reported nothing: {line}");
+            if !is_within {
+                exceeded.push(line);
             }
         }
-        let line = format!(
-            "{load:?}: {allocations:.2} allocations (budget {allocations_max}), \
-             {calls:.2} system calls (budget {calls_max})"
-        );
-        println!("{line}");
-        assert!(calls > 0.0, "strace reported nothing: {line}");
-        if !is_within {
-            exceeded.push(line);
-        }
+        assert!(exceeded.is_empty(), "over budget: {exceeded:#?}");
     }
-    assert!(exceeded.is_empty(), "over budget: {exceeded:#?}");
 }

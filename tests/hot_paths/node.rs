@@ -81,7 +81,12 @@ impl CountedNode {
             ])
             .arg(trace.path())
             .arg(std::env::current_exe().expect("the test binary"))
-            .args(["--exact", "node::child", "--ignored", "--nocapture"])
+            .args([
+                "--exact",
+                "node::subprocess::child",
+                "--ignored",
+                "--nocapture",
+            ])
             .env(DATA_DIR, data.path())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -127,25 +132,29 @@ fn report(reports: &mut impl BufRead) -> String {
     found.expect("the node's report")
 }
 
-/// Reports the node's addresses and process id, and then its allocations for each line of standard input.
-#[test]
-#[ignore = "the child process of the budget test"]
-fn child() {
-    let Ok(data_dir) = std::env::var(DATA_DIR) else {
-        return;
-    };
-    let scheduler = Scheduler::start(SchedulerOptions {
-        cores: NonZeroUsize::new(THREADS).expect("not zero"),
-        slice: SLICE,
-    });
-    let scheduler = scheduler.expect("a scheduler");
-    let _node = scheduler.block_on(Box::pin(serve(scheduler.env(), &data_dir)));
-    for _ in std::io::stdin().lines().map_while(Result::ok) {
-        let stats = ALLOCATOR.stats();
-        println!("{REPORT}{}", stats.allocations + stats.reallocations);
+mod subprocess {
+    use super::*;
+
+    /// Reports the node's addresses and process id, and then its allocations for each line of standard input.
+    #[test]
+    #[ignore = "the child process of the budget test"]
+    fn child() {
+        let Ok(data_dir) = std::env::var(DATA_DIR) else {
+            return;
+        };
+        let scheduler = Scheduler::start(SchedulerOptions {
+            cores: NonZeroUsize::new(THREADS).expect("not zero"),
+            slice: SLICE,
+        });
+        let scheduler = scheduler.expect("a scheduler");
+        let _node = scheduler.block_on(Box::pin(serve(scheduler.env(), &data_dir)));
+        for _ in std::io::stdin().lines().map_while(Result::ok) {
+            let stats = ALLOCATOR.stats();
+            println!("{REPORT}{}", stats.allocations + stats.reallocations);
+        }
+        // The data is discarded, so there is nothing to drain.
+        std::process::exit(0);
     }
-    // The data is discarded, so there is nothing to drain.
-    std::process::exit(0);
 }
 
 async fn serve(env: Env, data_dir: &str) -> Node {

@@ -295,6 +295,7 @@ fn toml_is_read_as_toml_whatever_its_name() {
 
 proptest! {
     #[test]
+    #[ignore = "long: run by `make test-long`"]
     fn no_properties_panic(
         text in "(listeners|advertised.listeners|log.dirs|controller.quorum.voters|=|A://:1|@|,|\\\\|u|é| |\n){0,30}",
     ) {

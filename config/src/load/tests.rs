@@ -490,6 +490,7 @@ fn distance_counts_edits() {
 
 proptest! {
     #[test]
+    #[ignore = "long: run by `make test-long`"]
     fn no_input_panics(
         contents in "([a-z\\.\"\\[\\]{}=, 0-9\n#]{0,60}|(mqtt|kafka|node|\\.|id|listen| = |1|\"|\n){0,30}|\\PC{0,40})",
         name in "MAINSTEM_.{0,20}",

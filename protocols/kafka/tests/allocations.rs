@@ -113,6 +113,7 @@ fn bodies() -> impl Strategy<Value = Vec<u8>> {
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn nothing_is_allocated_for_what_a_request_claims() {
     // The known killers: 5, 4 and 12 bytes that once asked for hundreds of gigabytes.
     assert!(!check(3, 9, &[0, 0xff, 0xff, 0xff, 0xff, 0x0f]));

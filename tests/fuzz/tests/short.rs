@@ -27,28 +27,33 @@ fn fail(target: &Target, failure: &Failure) -> ! {
     );
 }
 
-#[test]
-fn hostile_bytes_neither_panic_nor_allocate_beyond_bounds() {
-    for target in TARGETS {
-        let regressions = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("regressions")
-            .join(target.name);
-        for file in std::fs::read_dir(regressions).into_iter().flatten() {
-            let input = std::fs::read(file.expect("an entry").path()).expect("an input");
-            run_once(target, &input).unwrap_or_else(|failure| fail(target, &failure));
+mod slow {
+    use super::*;
+
+    #[test]
+    fn hostile_bytes_neither_panic_nor_allocate_beyond_bounds() {
+        for target in TARGETS {
+            let regressions = Path::new(env!("CARGO_MANIFEST_DIR"))
+                .join("regressions")
+                .join(target.name);
+            for file in std::fs::read_dir(regressions).into_iter().flatten() {
+                let input = std::fs::read(file.expect("an entry").path()).expect("an input");
+                run_once(target, &input).unwrap_or_else(|failure| fail(target, &failure));
+            }
+            let mut fuzzer =
+                Fuzzer::new(target, SEED).unwrap_or_else(|failure| fail(target, &failure));
+            for _ in 0..target.short {
+                fuzzer
+                    .step()
+                    .unwrap_or_else(|failure| fail(target, &failure));
+            }
+            let report = fuzzer.report();
+            println!("{}: {report:?}", target.name);
+            assert!(
+                report.features >= FEATURES_MIN,
+                "{}: nothing happens",
+                target.name
+            );
         }
-        let mut fuzzer = Fuzzer::new(target, SEED).unwrap_or_else(|failure| fail(target, &failure));
-        for _ in 0..target.short {
-            fuzzer
-                .step()
-                .unwrap_or_else(|failure| fail(target, &failure));
-        }
-        let report = fuzzer.report();
-        println!("{}: {report:?}", target.name);
-        assert!(
-            report.features >= FEATURES_MIN,
-            "{}: nothing happens",
-            target.name
-        );
     }
 }

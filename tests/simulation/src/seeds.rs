@@ -39,7 +39,7 @@ thread_local! {
 pub struct Seeds {
     /// In `make test`.
     pub short: u64,
-    /// In `make test-long`, which sets `BROKER_LONG`.
+    /// With `BROKER_LONG`, as `make test-long` runs the tests in a module `seeded` or `durability`.
     pub long: u64,
 }
 

@@ -154,52 +154,56 @@ fn a_renewed_lock_outlasts_its_neighbours() {
     assert!(!ledger.holds_range(P, &offsets(4, 5), B));
 }
 
-proptest! {
-    /// I-SHARE-1 for ranges, against the delivery count and the holder of each open record.
-    #[test]
-    fn ranges_behave_as_their_single_records(
-        steps in prop::collection::vec((0..7u8, 0..2u64, 0..60i64, 1..9i64), 0..200),
-    ) {
-        let mut ledger = Ledger::restore(P, &Snapshot::at(Offset(0)));
-        let mut open: BTreeMap<i64, (i16, Option<MemberId>)> =
-            (0..2000).map(|offset| (offset, (0, None))).collect();
-        for (step, member, start, length) in steps {
-            let (member, range) = (MemberId(member), offsets(start, start + length));
-            let holds = |at| open.get(&at).is_some_and(|it| it.1 == Some(member));
-            let holds = (start..start + length).all(holds);
-            prop_assert_eq!(ledger.holds_range(P, &range, member), holds);
-            if step < 3 {
-                let found = ledger.first_available(P, Offset(0)).unwrap();
-                let first = found.offsets.start.0;
-                let end = found.offsets.end.0.min(first + length);
-                ledger.acquire_range(P, &offsets(first, end), member);
-                for at in first..end {
-                    let before = open.insert(at, (found.deliveries, Some(member)));
-                    prop_assert_eq!(before, Some((found.deliveries, None)));
-                }
-            } else if step < 6 {
-                let settlement = [Settlement::Released(3), Settlement::Done][usize::from(step == 3)];
-                ledger.settle_range(P, &range, settlement);
-                open.retain(|at, record| {
-                    if !range.contains(&Offset(*at)) || record.1.take().is_none() {
-                        return true;
+mod slow {
+    use super::*;
+
+    proptest! {
+        /// I-SHARE-1 for ranges, against the delivery count and the holder of each open record.
+        #[test]
+        fn ranges_behave_as_their_single_records(
+            steps in prop::collection::vec((0..7u8, 0..2u64, 0..60i64, 1..9i64), 0..200),
+        ) {
+            let mut ledger = Ledger::restore(P, &Snapshot::at(Offset(0)));
+            let mut open: BTreeMap<i64, (i16, Option<MemberId>)> =
+                (0..2000).map(|offset| (offset, (0, None))).collect();
+            for (step, member, start, length) in steps {
+                let (member, range) = (MemberId(member), offsets(start, start + length));
+                let holds = |at| open.get(&at).is_some_and(|it| it.1 == Some(member));
+                let holds = (start..start + length).all(holds);
+                prop_assert_eq!(ledger.holds_range(P, &range, member), holds);
+                if step < 3 {
+                    let found = ledger.first_available(P, Offset(0)).unwrap();
+                    let first = found.offsets.start.0;
+                    let end = found.offsets.end.0.min(first + length);
+                    ledger.acquire_range(P, &offsets(first, end), member);
+                    for at in first..end {
+                        let before = open.insert(at, (found.deliveries, Some(member)));
+                        prop_assert_eq!(before, Some((found.deliveries, None)));
                     }
-                    record.0 += 1;
-                    step != 3 && record.0 < 3
+                } else if step < 6 {
+                    let settlement = [Settlement::Released(3), Settlement::Done][usize::from(step == 3)];
+                    ledger.settle_range(P, &range, settlement);
+                    open.retain(|at, record| {
+                        if !range.contains(&Offset(*at)) || record.1.take().is_none() {
+                            return true;
+                        }
+                        record.0 += 1;
+                        step != 3 && record.0 < 3
+                    });
+                } else if length == 1 {
+                    ledger = Ledger::restore(P, &ledger.snapshot(P).unwrap());
+                    open.values_mut().for_each(|record| record.1 = None);
+                }
+                prop_assert_eq!(ledger.check_snapshot(P, &ledger.snapshot(P).unwrap()), Ok(()));
+                let Snapshot { next, pending } = ledger.snapshot(P).unwrap();
+                let pending = pending.iter().flat_map(|it| {
+                    (it.offsets.start.0..it.offsets.end.0).map(|at| (at, it.deliveries))
                 });
-            } else if length == 1 {
-                ledger = Ledger::restore(P, &ledger.snapshot(P).unwrap());
-                open.values_mut().for_each(|record| record.1 = None);
+                let all = pending.chain((next.0..2000).map(|at| (at, 0)));
+                prop_assert!(all.eq(open.iter().map(|(at, record)| (*at, record.0))));
+                let new = ledger.window(P).unwrap().end.0;
+                prop_assert_eq!(ledger.in_flight(), open.range(..new).count());
             }
-            prop_assert_eq!(ledger.check_snapshot(P, &ledger.snapshot(P).unwrap()), Ok(()));
-            let Snapshot { next, pending } = ledger.snapshot(P).unwrap();
-            let pending = pending.iter().flat_map(|it| {
-                (it.offsets.start.0..it.offsets.end.0).map(|at| (at, it.deliveries))
-            });
-            let all = pending.chain((next.0..2000).map(|at| (at, 0)));
-            prop_assert!(all.eq(open.iter().map(|(at, record)| (*at, record.0))));
-            let new = ledger.window(P).unwrap().end.0;
-            prop_assert_eq!(ledger.in_flight(), open.range(..new).count());
         }
     }
 }

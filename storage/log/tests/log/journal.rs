@@ -218,18 +218,22 @@ async fn live(
     (left, counts)
 }
 
-#[test]
-fn acknowledged_records_survive_crashes_at_any_moment_lap_after_lap() {
-    crash_lap_after_lap(Flush::Always, SEEDS);
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn records_synced_by_intervals_survive_crashes_at_any_moment_lap_after_lap() {
-    let flush = Flush::Interval {
-        bytes: 1 << 20,
-        time: INTERVAL,
-    };
-    crash_lap_after_lap(flush, SEEDS / 3);
+    #[test]
+    fn acknowledged_records_survive_crashes_at_any_moment_lap_after_lap() {
+        crash_lap_after_lap(Flush::Always, SEEDS);
+    }
+
+    #[test]
+    fn records_synced_by_intervals_survive_crashes_at_any_moment_lap_after_lap() {
+        let flush = Flush::Interval {
+            bytes: 1 << 20,
+            time: INTERVAL,
+        };
+        crash_lap_after_lap(flush, SEEDS / 3);
+    }
 }
 
 fn crash_lap_after_lap(flush: Flush, seed_count: u64) {

@@ -580,20 +580,24 @@ fn any_flush(dice: &mut Dice) -> Flush {
     }
 }
 
-#[test]
-fn nothing_acknowledged_is_lost_and_what_is_read_is_what_was_written() {
-    each_seed(SEEDS.count(), |seed| {
-        run(seed, |outside| async move {
-            let mut dice = outside.dice(0);
-            let options = LogOptions {
-                tail_cache_bytes: [0, 4000, 1 << 20][dice.index(3)],
-                ..options()
-            };
-            let mut world = World::new(outside, any_flush(&mut dice), options).await;
-            for _ in 0..1 + dice.below(STEPS_MAX) {
-                world.step(any_step(&mut dice)).await;
-            }
-            world.check(&mut dice).await;
+mod durability {
+    use super::*;
+
+    #[test]
+    fn nothing_acknowledged_is_lost_and_what_is_read_is_what_was_written() {
+        each_seed(SEEDS.count(), |seed| {
+            run(seed, |outside| async move {
+                let mut dice = outside.dice(0);
+                let options = LogOptions {
+                    tail_cache_bytes: [0, 4000, 1 << 20][dice.index(3)],
+                    ..options()
+                };
+                let mut world = World::new(outside, any_flush(&mut dice), options).await;
+                for _ in 0..1 + dice.below(STEPS_MAX) {
+                    world.step(any_step(&mut dice)).await;
+                }
+                world.check(&mut dice).await;
+            });
         });
-    });
+    }
 }

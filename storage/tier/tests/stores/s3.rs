@@ -64,32 +64,36 @@ impl Drop for Server {
     }
 }
 
-#[tokio::test]
-async fn s3_conforms() {
-    let Some(server) = Server::start() else {
-        return;
-    };
-    let neighbour = server.store("mainstem", "some/prefix2", SECRET);
-    neighbour.put("a", "x".into()).await.expect("put");
-    neighbour.put_if_absent("a", "y".into()).await.expect("put");
-    assert_eq!(neighbour.get("a", 0..1).await, Ok("x".into()));
-    conformance::check(&server.store("mainstem", "some/prefix", SECRET)).await;
-    let whole = server.store("mainstem", "", SECRET);
-    assert!(list(&whole, "").await.0.contains_key("some/prefix2/a"));
+mod needs_tools {
+    use super::*;
 
-    conformance::check_missing(&server.store("missing", "", SECRET)).await;
-    let rejected = server.store("mainstem", "some/prefix2", "a-wrong-dummy-secret");
-    conformance::check_missing(&rejected).await;
-    let reason = "S3: 403 Forbidden (SignatureDoesNotMatch)".to_owned();
-    let read = rejected.get("a", 0..1).await;
-    assert_eq!(read, Err(StoreError::Unavailable(reason)));
+    #[tokio::test]
+    async fn s3_conforms() {
+        let Some(server) = Server::start() else {
+            return;
+        };
+        let neighbour = server.store("mainstem", "some/prefix2", SECRET);
+        neighbour.put("a", "x".into()).await.expect("put");
+        neighbour.put_if_absent("a", "y".into()).await.expect("put");
+        assert_eq!(neighbour.get("a", 0..1).await, Ok("x".into()));
+        conformance::check(&server.store("mainstem", "some/prefix", SECRET)).await;
+        let whole = server.store("mainstem", "", SECRET);
+        assert!(list(&whole, "").await.0.contains_key("some/prefix2/a"));
 
-    let many = &server.store("mainstem", "many", SECRET);
-    let put = |n: u32| async move { many.put(&n.to_string(), "x".into()).await.expect("put") };
-    stream::iter(0..1001).for_each_concurrent(8, put).await;
-    let (all, pages) = list(many, "").await;
-    assert_eq!((all.len(), pages), (1001, 2));
+        conformance::check_missing(&server.store("missing", "", SECRET)).await;
+        let rejected = server.store("mainstem", "some/prefix2", "a-wrong-dummy-secret");
+        conformance::check_missing(&rejected).await;
+        let reason = "S3: 403 Forbidden (SignatureDoesNotMatch)".to_owned();
+        let read = rejected.get("a", 0..1).await;
+        assert_eq!(read, Err(StoreError::Unavailable(reason)));
 
-    drop(server);
-    conformance::check_missing(&neighbour).await;
+        let many = &server.store("mainstem", "many", SECRET);
+        let put = |n: u32| async move { many.put(&n.to_string(), "x".into()).await.expect("put") };
+        stream::iter(0..1001).for_each_concurrent(8, put).await;
+        let (all, pages) = list(many, "").await;
+        assert_eq!((all.len(), pages), (1001, 2));
+
+        drop(server);
+        conformance::check_missing(&neighbour).await;
+    }
 }

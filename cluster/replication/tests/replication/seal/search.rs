@@ -39,6 +39,7 @@ fn search(case: &Case, seeds: u64) -> Option<(u64, String)> {
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn walks_find_the_fault_cases_by_themselves() {
     let seeds = std::env::var("BROKER_SEEDS").ok();
     let seeds = seeds.map_or(SEEDS_MAX, |seeds| {

@@ -200,6 +200,7 @@ fn topics_at_twice_their_limit_hold_up_no_other_and_keep_passing() {
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn a_limit_on_the_whole_link_is_used_and_rejects_no_topic() {
     for (rate, topics) in [2, 20, 200]
         .into_iter()

@@ -214,6 +214,7 @@ fn corrupt_dictionary_costs_a_scan_and_is_rebuilt() {
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn many_keys_and_long_keys_stay_within_the_budget() {
     run(async {
         let budget = 16 << 20;

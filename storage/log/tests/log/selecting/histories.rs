@@ -231,28 +231,32 @@ impl History {
     }
 }
 
-#[test]
-fn selecting_reads_equal_a_full_scan() {
-    each_seed(SEEDS, |seed| {
-        run(async {
-            let mut dice = Dice::new(seed);
-            // The smaller budget evicts all the time.
-            let cache_bytes = [100 << 10, 64 << 20][dice.index(2)];
-            let mut history = History {
-                rig: Rig::start(cache_bytes, !dice.one_in(3)).await,
-                dice,
-                open: Vec::new(),
-                producers: 0,
-                is_corrupt: false,
-            };
-            for _ in 0..STEPS {
-                history = Box::pin(history.step()).await;
-                Box::pin(history.check()).await;
-            }
-            if !history.is_corrupt {
-                history.rig.log.close().await.unwrap();
-                assert_undamaged(&*history.rig.fs);
-            }
+mod slow {
+    use super::*;
+
+    #[test]
+    fn selecting_reads_equal_a_full_scan() {
+        each_seed(SEEDS, |seed| {
+            run(async {
+                let mut dice = Dice::new(seed);
+                // The smaller budget evicts all the time.
+                let cache_bytes = [100 << 10, 64 << 20][dice.index(2)];
+                let mut history = History {
+                    rig: Rig::start(cache_bytes, !dice.one_in(3)).await,
+                    dice,
+                    open: Vec::new(),
+                    producers: 0,
+                    is_corrupt: false,
+                };
+                for _ in 0..STEPS {
+                    history = Box::pin(history.step()).await;
+                    Box::pin(history.check()).await;
+                }
+                if !history.is_corrupt {
+                    history.rig.log.close().await.unwrap();
+                    assert_undamaged(&*history.rig.fs);
+                }
+            });
         });
-    });
+    }
 }

@@ -58,29 +58,37 @@ fn world_of(seed: u64) -> Report {
     })
 }
 
-#[test]
-fn nothing_is_lost_on_a_disk_that_fails_in_every_way() {
-    let reports = each_seed(SEEDS.count(), world_of);
-    let mut faults = Counts::default();
-    for report in &reports {
-        faults.add(&report.faults);
+mod durability {
+    use super::*;
+
+    #[test]
+    fn nothing_is_lost_on_a_disk_that_fails_in_every_way() {
+        let reports = each_seed(SEEDS.count(), world_of);
+        let mut faults = Counts::default();
+        for report in &reports {
+            faults.add(&report.faults);
+        }
+        let total = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
+        println!(
+            "{} seeds, {} operations, {} crashes, {} appends\n{faults}",
+            reports.len(),
+            total(|r| r.operations),
+            total(|r| r.crashes),
+            total(|r| r.records)
+        );
+        let few = reports.len() < ENOUGH_FOR_ALL_FAULTS;
+        let missing = faults.missing();
+        assert!(few || missing.is_empty(), "never happened: {missing:?}");
     }
-    let total = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
-    println!(
-        "{} seeds, {} operations, {} crashes, {} appends\n{faults}",
-        reports.len(),
-        total(|r| r.operations),
-        total(|r| r.crashes),
-        total(|r| r.records)
-    );
-    let few = reports.len() < ENOUGH_FOR_ALL_FAULTS;
-    let missing = faults.missing();
-    assert!(few || missing.is_empty(), "never happened: {missing:?}");
 }
 
-#[test]
-fn same_seed_makes_the_same_calls_and_leaves_the_same_bytes() {
-    for seed in 0..10 {
-        assert_eq!(world_of(seed), world_of(seed), "seed {seed}");
+mod seeded {
+    use super::*;
+
+    #[test]
+    fn same_seed_makes_the_same_calls_and_leaves_the_same_bytes() {
+        for seed in 0..10 {
+            assert_eq!(world_of(seed), world_of(seed), "seed {seed}");
+        }
     }
 }

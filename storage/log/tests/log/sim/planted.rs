@@ -94,6 +94,7 @@ fn keep_panics() {
 const SEARCH: &str = "planted";
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn every_planted_bug_is_found() {
     keep_panics();
     let next = AtomicUsize::new(0);

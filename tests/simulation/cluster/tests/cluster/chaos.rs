@@ -223,17 +223,21 @@ async fn all<F: Future<Output = ()> + Unpin>(mut futures: Vec<F>) {
     .await;
 }
 
-#[test]
-fn proposals_are_linearizable_whatever_happens_and_all_is_well_afterwards() {
-    let total = Mutex::new(Report::default());
-    let seeds = each_seed("quorum", SEEDS.count(), |seed| {
-        let (report, ..) = run(seed, FAULTS, false);
-        assert!(report.answers >= ANSWERS_MIN, "{}", report.answers);
-        total.lock().add(report);
-    });
-    let total = total.into_inner();
-    println!("{seeds} seeds: {total:#?}");
-    assert_eq!(total.faults.len(), CLASSES.len());
+mod seeded {
+    use super::*;
+
+    #[test]
+    fn proposals_are_linearizable_whatever_happens_and_all_is_well_afterwards() {
+        let total = Mutex::new(Report::default());
+        let seeds = each_seed("quorum", SEEDS.count(), |seed| {
+            let (report, ..) = run(seed, FAULTS, false);
+            assert!(report.answers >= ANSWERS_MIN, "{}", report.answers);
+            total.lock().add(report);
+        });
+        let total = total.into_inner();
+        println!("{seeds} seeds: {total:#?}");
+        assert_eq!(total.faults.len(), CLASSES.len());
+    }
 }
 
 fn again(seed: u64) -> (Report, String, (u64, u64)) {
@@ -241,6 +245,7 @@ fn again(seed: u64) -> (Report, String, (u64, u64)) {
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn a_seed_repeats_its_history() {
     for seed in mainstem_simulation::seeds(1) {
         let ((_, one, digest), (_, other, digest_again)) = (again(seed), again(seed));

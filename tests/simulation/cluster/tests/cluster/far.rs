@@ -153,17 +153,21 @@ fn each(name: &str, links: LinkOptions, scene: impl AsyncFn(Quorum) + Sync) {
     });
 }
 
-#[test]
-fn nodes_that_are_far_from_each_other_take_proposals_and_keep_their_leader() {
-    each("far", FAR, async |quorum| {
-        let leader = quorum.leader();
-        let count = propose(&quorum, Duration::from_secs(30)).await;
-        // From a follower it is there and back twice, and its own entry comes with the next append.
-        assert!(count >= 30, "{count}");
-        assert_eq!(quorum.leader(), leader);
-        let level = || quorum.is_level().then_some(());
-        quorum.until("all level", PATIENCE, level).await;
-    });
+mod proposals {
+    use super::*;
+
+    #[test]
+    fn nodes_that_are_far_from_each_other_take_proposals_and_keep_their_leader() {
+        each("far", FAR, async |quorum| {
+            let leader = quorum.leader();
+            let count = propose(&quorum, Duration::from_secs(30)).await;
+            // From a follower it is there and back twice, and its own entry comes with the next append.
+            assert!(count >= 30, "{count}");
+            assert_eq!(quorum.leader(), leader);
+            let level = || quorum.is_level().then_some(());
+            quorum.until("all level", PATIENCE, level).await;
+        });
+    }
 }
 
 #[test]

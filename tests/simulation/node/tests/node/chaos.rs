@@ -167,30 +167,51 @@ fn steps(world: &World, hosts: Vec<HostId>, ends: Duration) -> Vec<Step> {
     schedule(&mut world.dice(5000), &options)
 }
 
-#[test]
-fn nodes_keep_what_they_acknowledged_and_go_on() {
-    let promised = AtomicU64::new(0);
-    seeds::all("chaos", SEEDS.count(), |seed| {
-        let (count, _) = run(seed, FAULTS);
-        promised.fetch_add(count as u64, Ordering::Relaxed);
-    });
-    println!("{promised:?} acknowledged");
+mod slow {
+    mod seeded {
+        use super::super::*;
+
+        #[test]
+        fn nodes_keep_what_they_acknowledged_and_go_on() {
+            let promised = AtomicU64::new(0);
+            seeds::all("chaos", SEEDS.count(), |seed| {
+                let (count, _) = run(seed, FAULTS);
+                promised.fetch_add(count as u64, Ordering::Relaxed);
+            });
+            println!("{promised:?} acknowledged");
+        }
+    }
 }
 
-/// Each kind of fault is in the schedules that the test above runs.
-#[test]
-fn schedules_have_all_kinds_of_faults() {
-    let mut faults: Vec<Fault> = Vec::new();
-    for seed in 0..SEEDS.count() {
-        mainstem_simulation::run(seed, |world| {
-            let hosts = vec![HostId(1), HostId(2), HostId(3)];
-            faults.extend(steps(&world, hosts, FAULTS).iter().map(|step| step.fault));
-            std::future::ready(())
-        });
+mod seeded {
+    use super::*;
+
+    /// Each kind of fault is in the schedules that the test above runs.
+    #[test]
+    fn schedules_have_all_kinds_of_faults() {
+        let mut faults: Vec<Fault> = Vec::new();
+        for seed in 0..SEEDS.count() {
+            mainstem_simulation::run(seed, |world| {
+                let hosts = vec![HostId(1), HostId(2), HostId(3)];
+                faults.extend(steps(&world, hosts, FAULTS).iter().map(|step| step.fault));
+                std::future::ready(())
+            });
+        }
+        let kinds = faults.iter().map(std::mem::discriminant);
+        let kinds: std::collections::HashSet<_> = kinds.collect();
+        assert_eq!(kinds.len(), CLASSES.len());
     }
-    let kinds = faults.iter().map(std::mem::discriminant);
-    let kinds: std::collections::HashSet<_> = kinds.collect();
-    assert_eq!(kinds.len(), CLASSES.len());
+
+    #[test]
+    fn first_life_of_a_node_repeats_its_history() {
+        for seed in mainstem_simulation::seeds(3) {
+            let (one, other) = (history(seed), history(seed));
+            let differs = one.lines().zip(other.lines()).find(|(a, b)| a != b);
+            assert_eq!(differs, None, "seed {seed}");
+            assert_eq!(one.len(), other.len());
+            assert!(one.lines().count() > 100, "{one}");
+        }
+    }
 }
 
 /// What happens on the network while one node starts and serves its clients, all of it.
@@ -214,19 +235,9 @@ fn history(seed: u64) -> String {
     })
 }
 
-#[test]
-fn first_life_of_a_node_repeats_its_history() {
-    for seed in mainstem_simulation::seeds(3) {
-        let (one, other) = (history(seed), history(seed));
-        let differs = one.lines().zip(other.lines()).find(|(a, b)| a != b);
-        assert_eq!(differs, None, "seed {seed}");
-        assert_eq!(one.len(), other.len());
-        assert!(one.lines().count() > 100, "{one}");
-    }
-}
-
 /// Also in their later lives, and with clients that connect anew.
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn nodes_under_faults_repeat_their_history() {
     for seed in mainstem_simulation::seeds(1) {
         assert_eq!(run(seed, SHORTLY), run(seed, SHORTLY), "seed {seed}");

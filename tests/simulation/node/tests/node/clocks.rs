@@ -289,34 +289,95 @@ fn a_node_that_is_held_at_level_3_keeps_its_data_while_it_runs() {
     });
 }
 
-#[test]
-fn a_start_with_a_clock_that_is_ahead_deletes_nothing_before_its_correction() {
-    for count in [1, 3] {
-        mainstem_simulation::run(3, |world| async move {
-            let flags = [("log.retention.check.interval.ms", "100000")];
-            let site = Site::start(&world, count, &flags).await;
-            let set_clocks = |days: i64| {
-                for host in 1..=count {
-                    world.host_clock(HostId(host)).jump(days * DAY_MS);
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_start_with_a_clock_that_is_ahead_deletes_nothing_before_its_correction() {
+        for count in [1, 3] {
+            mainstem_simulation::run(3, |world| async move {
+                let flags = [("log.retention.check.interval.ms", "100000")];
+                let site = Site::start(&world, count, &flags).await;
+                let set_clocks = |days: i64| {
+                    for host in 1..=count {
+                        world.host_clock(HostId(host)).jump(days * DAY_MS);
+                    }
+                };
+                site.fill().await;
+                set_clocks(30);
+                // The step is lost with the processes, and a restart during the wait begins the wait again.
+                for _ in 0..2 {
+                    site.kill_all();
+                    site.start_all().await;
+                    site.jump(ONE, 0).await;
                 }
-            };
-            site.fill().await;
-            set_clocks(30);
-            // The step is lost with the processes, and a restart during the wait begins the wait again.
-            for _ in 0..2 {
+                set_clocks(-30);
+                world.clock().sleep(5 * CHECKS).await;
+                // The corrected jump does not count when the clock is ahead again.
                 site.kill_all();
+                set_clocks(30);
                 site.start_all().await;
-                site.jump(ONE, 0).await;
+                world.clock().sleep(5 * CHECKS).await;
+                let left = site.left().await;
+                assert!(left.record && left.offset && left.session, "{left:?}");
+            });
+        }
+    }
+
+    #[test]
+    fn a_start_with_a_clock_that_is_ahead_deletes_nothing_however_late_its_correction_is() {
+        mainstem_simulation::run(3, |world| async move {
+            let site = Site::start(&world, 1, &[]).await;
+            site.fill().await;
+            site.switch_off_for(365).await;
+            site.jump(ONE, -365).await;
+            assert_eq!(site.left().await, ALL_BUT_DELAYED);
+
+            site.suspend_for(8 * 24).await;
+            assert_eq!(site.left().await, NOTHING);
+        });
+    }
+
+    #[test]
+    fn one_clock_of_three_is_overruled_and_reported_also_when_its_node_starts() {
+        for (seed, days) in [(4, 8), (5, -30)] {
+            mainstem_simulation::run(seed, |world| async move {
+                let site = Site::start(&world, 3, &[]).await;
+                site.fill().await;
+                for (index, host) in (1..=3).map(HostId).enumerate() {
+                    site.jump(host, days).await;
+                    site.nodes.borrow_mut().kill(host);
+                    site.start_all().await;
+                    let mut skews = vec![0; 3];
+                    skews[index] = days * DAY_MS / 1000;
+                    assert_eq!(site.metric("mainstem_clock_skew_seconds"), skews);
+                    let node = site.nodes.borrow().living().remove(index).2;
+                    assert!(node.broker.degraded()[0].starts_with("clock: "));
+                    assert!(node.env.wall_ms().abs_diff(world.clock().wall_ms()) < 100);
+                    assert_eq!(node.env.host_wall_ms(), world.host_clock(host).wall_ms());
+                    site.jump(host, -days).await;
+                }
+                until_well(&site.nodes, STARTS).await;
+                assert_eq!(site.left().await, ALL);
+                assert_eq!(site.metric("mainstem_clock_steps_total"), [0; 3]);
+            });
+        }
+    }
+
+    #[test]
+    fn a_cluster_whose_clocks_are_all_set_follows_them_and_keeps_its_data() {
+        mainstem_simulation::run(6, |world| async move {
+            let site = Site::start(&world, 3, &[]).await;
+            site.fill().await;
+            for host in 1..=3 {
+                site.jump(HostId(host), 30).await;
             }
-            set_clocks(-30);
-            world.clock().sleep(5 * CHECKS).await;
-            // The corrected jump does not count when the clock is ahead again.
+            assert_eq!(site.metric("mainstem_clock_steps_total"), [1; 3]);
             site.kill_all();
-            set_clocks(30);
             site.start_all().await;
-            world.clock().sleep(5 * CHECKS).await;
-            let left = site.left().await;
-            assert!(left.record && left.offset && left.session, "{left:?}");
+            site.jump(ONE, 0).await;
+            assert_eq!(site.metric("mainstem_clock_skew_seconds"), [0; 3]);
+            assert_eq!(site.left().await, ALL);
         });
     }
 }
@@ -341,6 +402,7 @@ fn a_node_that_has_run_for_a_moment_distrusts_a_start_with_a_clock_that_is_ahead
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn a_month_without_power_counts_as_one_day_with_and_without_an_earlier_step() {
     for (count, earlier_days) in [(1, 0), (1, 30), (3, 0)] {
         mainstem_simulation::run(3, |world| async move {
@@ -386,20 +448,6 @@ fn a_small_correction_during_the_wait_does_not_let_the_downtime_count() {
 }
 
 #[test]
-fn a_start_with_a_clock_that_is_ahead_deletes_nothing_however_late_its_correction_is() {
-    mainstem_simulation::run(3, |world| async move {
-        let site = Site::start(&world, 1, &[]).await;
-        site.fill().await;
-        site.switch_off_for(365).await;
-        site.jump(ONE, -365).await;
-        assert_eq!(site.left().await, ALL_BUT_DELAYED);
-
-        site.suspend_for(8 * 24).await;
-        assert_eq!(site.left().await, NOTHING);
-    });
-}
-
-#[test]
 fn time_without_power_counts_in_full_in_a_cluster_that_is_held_at_level_7() {
     mainstem_simulation::run(3, |world| async move {
         let site = Site::start(&world, 1, &[("mainstem.feature.level.max", "7")]).await;
@@ -429,49 +477,6 @@ fn a_record_with_an_old_timestamp_ages_from_its_write_and_a_failover_does_not_re
             let mut leader = Kafka::leading(&site.door, TOPIC, &[]).await.unwrap();
             assert_eq!(leader.log_start(TOPIC).await.unwrap(), log_start);
         }
-    });
-}
-
-#[test]
-fn one_clock_of_three_is_overruled_and_reported_also_when_its_node_starts() {
-    for (seed, days) in [(4, 8), (5, -30)] {
-        mainstem_simulation::run(seed, |world| async move {
-            let site = Site::start(&world, 3, &[]).await;
-            site.fill().await;
-            for (index, host) in (1..=3).map(HostId).enumerate() {
-                site.jump(host, days).await;
-                site.nodes.borrow_mut().kill(host);
-                site.start_all().await;
-                let mut skews = vec![0; 3];
-                skews[index] = days * DAY_MS / 1000;
-                assert_eq!(site.metric("mainstem_clock_skew_seconds"), skews);
-                let node = site.nodes.borrow().living().remove(index).2;
-                assert!(node.broker.degraded()[0].starts_with("clock: "));
-                assert!(node.env.wall_ms().abs_diff(world.clock().wall_ms()) < 100);
-                assert_eq!(node.env.host_wall_ms(), world.host_clock(host).wall_ms());
-                site.jump(host, -days).await;
-            }
-            until_well(&site.nodes, STARTS).await;
-            assert_eq!(site.left().await, ALL);
-            assert_eq!(site.metric("mainstem_clock_steps_total"), [0; 3]);
-        });
-    }
-}
-
-#[test]
-fn a_cluster_whose_clocks_are_all_set_follows_them_and_keeps_its_data() {
-    mainstem_simulation::run(6, |world| async move {
-        let site = Site::start(&world, 3, &[]).await;
-        site.fill().await;
-        for host in 1..=3 {
-            site.jump(HostId(host), 30).await;
-        }
-        assert_eq!(site.metric("mainstem_clock_steps_total"), [1; 3]);
-        site.kill_all();
-        site.start_all().await;
-        site.jump(ONE, 0).await;
-        assert_eq!(site.metric("mainstem_clock_skew_seconds"), [0; 3]);
-        assert_eq!(site.left().await, ALL);
     });
 }
 

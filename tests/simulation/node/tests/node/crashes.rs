@@ -86,52 +86,62 @@ struct Clients {
     subscriber: Subscriber,
 }
 
-#[test]
-fn nothing_acknowledged_is_missing_after_crashes() {
-    let counts = Counts::default();
-    seeds::all("crashes", SEEDS.count(), |seed| {
-        run_seed(seed, Syncs::Work, &counts)
-    });
-    println!("{counts:#?}");
-    let Counts {
-        crashes,
-        clean_stops,
-        crashed_starts,
-        kafka_acknowledged,
-        mqtt_acknowledged,
-        commits,
-        retained,
-        compactions,
-        journal_bytes,
-    } = counts;
-    let is_whole = ["BROKER_SEED", "BROKER_SEEDS"]
-        .iter()
-        .all(|name| std::env::var_os(name).is_none());
-    if is_whole {
-        let all = [
-            crashes,
-            clean_stops,
-            crashed_starts,
-            kafka_acknowledged,
-            mqtt_acknowledged,
-            commits,
-            retained,
-            compactions,
-            journal_bytes,
-        ];
-        let idle = all
-            .iter()
-            .filter(|count| count.load(Ordering::Relaxed) == 0);
-        assert_eq!(idle.count(), 0, "everything has happened");
+mod slow {
+    mod durability {
+        use super::super::*;
+
+        #[test]
+        fn nothing_acknowledged_is_missing_after_crashes() {
+            let counts = Counts::default();
+            seeds::all("crashes", SEEDS.count(), |seed| {
+                run_seed(seed, Syncs::Work, &counts)
+            });
+            println!("{counts:#?}");
+            let Counts {
+                crashes,
+                clean_stops,
+                crashed_starts,
+                kafka_acknowledged,
+                mqtt_acknowledged,
+                commits,
+                retained,
+                compactions,
+                journal_bytes,
+            } = counts;
+            let is_whole = ["BROKER_SEED", "BROKER_SEEDS"]
+                .iter()
+                .all(|name| std::env::var_os(name).is_none());
+            if is_whole {
+                let all = [
+                    crashes,
+                    clean_stops,
+                    crashed_starts,
+                    kafka_acknowledged,
+                    mqtt_acknowledged,
+                    commits,
+                    retained,
+                    compactions,
+                    journal_bytes,
+                ];
+                let idle = all
+                    .iter()
+                    .filter(|count| count.load(Ordering::Relaxed) == 0);
+                assert_eq!(idle.count(), 0, "everything has happened");
+            }
+        }
     }
 }
 
-/// The test above can fail: a disk that only says that it has synced is found out.
-#[test]
-fn disk_that_lies_is_found_out() {
-    let run = |seed| run_seed(seed, Syncs::Lie, &Counts::default());
-    let found = seeds::first_failure(LYING_SEEDS, run);
-    assert!(found.is_some(), "not found within {LYING_SEEDS} seeds");
+mod seeded {
+    use super::*;
+
+    /// The test above can fail: a disk that only says that it has synced is found out.
+    #[test]
+    fn disk_that_lies_is_found_out() {
+        let run = |seed| run_seed(seed, Syncs::Lie, &Counts::default());
+        let found = seeds::first_failure(LYING_SEEDS, run);
+        assert!(found.is_some(), "not found within {LYING_SEEDS} seeds");
+    }
 }
 
 fn run_seed(seed: u64, syncs: Syncs, counts: &Counts) {

@@ -210,18 +210,22 @@ fn assert_same(reader: &str, got: &[u32], sent: &[u32]) {
     assert!(got == sent, "{reader} has {next:?} after {count} readings");
 }
 
-#[test]
-fn planned_handovers_neither_lose_nor_repeat_nor_reorder_a_reading() {
-    seeds::all("handover", SEEDS.count(), |seed| {
-        let got = mainstem_simulation::run(seed, |world| run(world, seed, "6"));
-        assert_same("Kafka", &got.kafka, &got.sent);
-        assert_same("the subscriber", &got.subscriber, &got.sent);
-        assert_same("the only member", &got.only_member, &got.sent);
-        assert!(got.pair.iter().all(|member| member.is_sorted()));
-        let mut together = got.pair.concat();
-        together.sort_unstable();
-        assert_same("the pair", &together, &got.sent);
-    });
+mod seeded {
+    use super::*;
+
+    #[test]
+    fn planned_handovers_neither_lose_nor_repeat_nor_reorder_a_reading() {
+        seeds::all("handover", SEEDS.count(), |seed| {
+            let got = mainstem_simulation::run(seed, |world| run(world, seed, "6"));
+            assert_same("Kafka", &got.kafka, &got.sent);
+            assert_same("the subscriber", &got.subscriber, &got.sent);
+            assert_same("the only member", &got.only_member, &got.sent);
+            assert!(got.pair.iter().all(|member| member.is_sorted()));
+            let mut together = got.pair.concat();
+            together.sort_unstable();
+            assert_same("the pair", &together, &got.sent);
+        });
+    }
 }
 
 #[test]

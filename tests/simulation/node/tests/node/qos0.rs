@@ -288,16 +288,20 @@ async fn run(world: World, seed: u64) -> usize {
     reader.seen.len() - records.len()
 }
 
-#[test]
-fn no_offset_is_used_twice_and_no_acknowledged_record_is_lost_or_skipped() {
-    let lost = AtomicUsize::new(0);
-    let count = seeds::all("qos0", SEEDS.count(), |seed| {
-        let count = mainstem_simulation::run(seed, |world| run(world, seed));
-        lost.fetch_add(count, Ordering::Relaxed);
-    });
-    let lost = lost.into_inner();
-    println!("{lost} records of QoS 0 were read and then lost");
-    assert!(lost > 0 || count < SEEDS.short);
+mod slow {
+    use super::*;
+
+    #[test]
+    fn no_offset_is_used_twice_and_no_acknowledged_record_is_lost_or_skipped() {
+        let lost = AtomicUsize::new(0);
+        let count = seeds::all("qos0", SEEDS.count(), |seed| {
+            let count = mainstem_simulation::run(seed, |world| run(world, seed));
+            lost.fetch_add(count, Ordering::Relaxed);
+        });
+        let lost = lost.into_inner();
+        println!("{lost} records of QoS 0 were read and then lost");
+        assert!(lost > 0 || count < SEEDS.short);
+    }
 }
 
 #[test]

@@ -147,7 +147,13 @@ fn run(seed: u64) {
     });
 }
 
-#[test]
-fn clusters_keep_delayed_messages_and_publish_each_once_and_none_early() {
-    seeds::all("delayed", SEEDS.count(), run);
+mod slow {
+    mod seeded {
+        use super::super::*;
+
+        #[test]
+        fn clusters_keep_delayed_messages_and_publish_each_once_and_none_early() {
+            seeds::all("delayed", SEEDS.count(), run);
+        }
+    }
 }

@@ -435,43 +435,54 @@ fn run(seed: u64, scenario: Scenario) -> (Report, String, (u64, u64)) {
     })
 }
 
-#[test]
-fn clusters_keep_what_they_acknowledged_and_become_well() {
-    let total = Mutex::new(Report::default());
-    let real = Env::real();
-    let began = real.now();
-    let seeds = seeds::all("clusters", SEEDS.count(), |seed| {
-        let (report, ..) = run(seed, OPERATED);
-        let faults: u64 = report.faults.values().sum();
-        assert!(faults >= FAULTS_MIN, "{report:?}");
-        assert!(report.acknowledged >= ACKNOWLEDGED_MIN, "{report:?}");
-        total.lock().add(report);
-    });
-    let took = real.now() - began;
-    let total = total.into_inner();
-    println!("{seeds} seeds in {took:.0?}: {total:#?}");
-    assert!(total.repacked > 0 || seeds < SEEDS.short, "no repack");
-}
+mod slow {
+    mod durability {
+        use super::super::*;
 
-#[test]
-fn clusters_keep_records_and_order_through_mishaps() {
-    let total = Mutex::new(Report::default());
-    let seeds = seeds::all("mishaps", mishaps::SEEDS.count(), |seed| {
-        let report = mishaps::run(seed);
-        total.lock().add(report);
-    });
-    let total = total.into_inner();
-    println!("{seeds} seeds: {total:#?}");
-    for what in mishaps::EFFECTS {
-        assert!(
-            total.faults.get(what) > Some(&0) || seeds < mishaps::SEEDS.long,
-            "no {what}"
-        );
+        #[test]
+        fn clusters_keep_what_they_acknowledged_and_become_well() {
+            let total = Mutex::new(Report::default());
+            let real = Env::real();
+            let began = real.now();
+            let seeds = seeds::all("clusters", SEEDS.count(), |seed| {
+                let (report, ..) = run(seed, OPERATED);
+                let faults: u64 = report.faults.values().sum();
+                assert!(faults >= FAULTS_MIN, "{report:?}");
+                assert!(report.acknowledged >= ACKNOWLEDGED_MIN, "{report:?}");
+                total.lock().add(report);
+            });
+            let took = real.now() - began;
+            let total = total.into_inner();
+            println!("{seeds} seeds in {took:.0?}: {total:#?}");
+            assert!(total.repacked > 0 || seeds < SEEDS.short, "no repack");
+        }
+    }
+
+    mod seeded {
+        use super::super::*;
+
+        #[test]
+        fn clusters_keep_records_and_order_through_mishaps() {
+            let total = Mutex::new(Report::default());
+            let seeds = seeds::all("mishaps", mishaps::SEEDS.count(), |seed| {
+                let report = mishaps::run(seed);
+                total.lock().add(report);
+            });
+            let total = total.into_inner();
+            println!("{seeds} seeds: {total:#?}");
+            for what in mishaps::EFFECTS {
+                assert!(
+                    total.faults.get(what) > Some(&0) || seeds < mishaps::SEEDS.long,
+                    "no {what}"
+                );
+            }
+        }
     }
 }
 
 /// Without moves, segments stay where the faults have left them. The seeds are as good as any others.
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn unoperated_clusters_survive_five_fault_schedules() {
     let scenario = Scenario {
         is_operated: false,
@@ -483,6 +494,7 @@ fn unoperated_clusters_survive_five_fault_schedules() {
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn clusters_repeat_their_history() {
     let scenario = Scenario {
         faults: FAULTS_COMPARED,

@@ -75,7 +75,11 @@ fn run(seed: u64) {
     });
 }
 
-#[test]
-fn subscribers_at_gateways_miss_nothing_that_leaders_omit() {
-    seeds::all("partial tails", SEEDS.count(), run);
+mod slow {
+    use super::*;
+
+    #[test]
+    fn subscribers_at_gateways_miss_nothing_that_leaders_omit() {
+        seeds::all("partial tails", SEEDS.count(), run);
+    }
 }

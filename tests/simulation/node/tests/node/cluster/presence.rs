@@ -289,28 +289,35 @@ fn run(seed: u64, plants: bool) -> Result<History, String> {
     })
 }
 
-/// I-MQTT-11: the events of a client alternate in the order of its connections, and the last one is true.
-#[test]
-fn clusters_keep_the_promise_of_presence() {
-    let reasons = Mutex::new(BTreeMap::<String, u64>::new());
-    let seeds = seeds::all("presence", SEEDS.count(), |seed| {
-        let history = run(seed, false).unwrap_or_else(|breach| panic!("{breach}"));
-        let ends = history.into_values().flatten().filter_map(|it| it.reason);
-        for reason in ends {
-            *reasons.lock().entry(reason).or_default() += 1;
+mod slow {
+    mod seeded {
+        use super::super::*;
+
+        /// I-MQTT-11: the events of a client alternate in the order of its connections, and the last one is true.
+        #[test]
+        fn clusters_keep_the_promise_of_presence() {
+            let reasons = Mutex::new(BTreeMap::<String, u64>::new());
+            let seeds = seeds::all("presence", SEEDS.count(), |seed| {
+                let history = run(seed, false).unwrap_or_else(|breach| panic!("{breach}"));
+                let ends = history.into_values().flatten().filter_map(|it| it.reason);
+                for reason in ends {
+                    *reasons.lock().entry(reason).or_default() += 1;
+                }
+            });
+            let reasons = reasons.into_inner();
+            println!("{seeds} seeds: {reasons:#?}");
+            for reason in ["client", "connection_lost", "taken_over", "node_lost"] {
+                assert!(
+                    reasons.contains_key(reason) || seeds < SEEDS.short,
+                    "no {reason}"
+                );
+            }
         }
-    });
-    let reasons = reasons.into_inner();
-    println!("{seeds} seeds: {reasons:#?}");
-    for reason in ["client", "connection_lost", "taken_over", "node_lost"] {
-        assert!(
-            reasons.contains_key(reason) || seeds < SEEDS.short,
-            "no {reason}"
-        );
     }
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn stale_presence_event_is_caught() {
     let breach = run(0, true).expect_err("the stale event must be noticed");
     assert!(breach.contains("is out of order"), "{breach}");

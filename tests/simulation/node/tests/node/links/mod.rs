@@ -417,24 +417,29 @@ async fn check(from: &mut Side, to: &Side) {
     assert_eq!(then, repeats, "further copies at the {}", to.name);
 }
 
-#[test]
-fn links_copy_everything_in_order_and_without_echo() {
-    let acknowledged = AtomicUsize::new(0);
-    let count = seeds::all("links", SEEDS.count(), |seed| {
-        acknowledged.fetch_add(run(seed, Protocol::Mqtt), Ordering::Relaxed);
-    });
-    println!("{acknowledged:?} acknowledged in {count} seeds");
-}
+mod seeded {
+    use super::*;
 
-#[test]
-fn links_copy_everything_by_kafka_too() {
-    seeds::all("kafka-links", SEEDS.count(), |seed| {
-        run(seed, Protocol::Kafka);
-    });
+    #[test]
+    fn links_copy_everything_in_order_and_without_echo() {
+        let acknowledged = AtomicUsize::new(0);
+        let count = seeds::all("links", SEEDS.count(), |seed| {
+            acknowledged.fetch_add(run(seed, Protocol::Mqtt), Ordering::Relaxed);
+        });
+        println!("{acknowledged:?} acknowledged in {count} seeds");
+    }
+
+    #[test]
+    fn links_copy_everything_by_kafka_too() {
+        seeds::all("kafka-links", SEEDS.count(), |seed| {
+            run(seed, Protocol::Kafka);
+        });
+    }
 }
 
 #[cfg(debug_assertions)]
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn a_link_that_advances_before_the_acknowledgement_is_caught() {
     let found = seeds::first_failure(8, |seed| {
         mainstem_links::planted::advance_before_acknowledgement(true);

@@ -250,16 +250,20 @@ async fn overload(world: World, count: u16) {
     assert!(faults.is_empty(), "seed {seed}: {faults:#?}");
 }
 
-#[test]
-fn overloaded_node_keeps_its_budget_and_its_messages() {
-    seeds::all("overloaded node", NODE_SEEDS.count(), |seed| {
-        mainstem_simulation::run(seed, |world| Box::pin(overload(world, 1)));
-    });
-}
+mod seeded {
+    use super::*;
 
-#[test]
-fn overloaded_cluster_keeps_its_budgets_and_its_messages() {
-    seeds::all("overloaded cluster", CLUSTER_SEEDS.count(), |seed| {
-        mainstem_simulation::run(seed, |world| Box::pin(overload(world, 3)));
-    });
+    #[test]
+    fn overloaded_node_keeps_its_budget_and_its_messages() {
+        seeds::all("overloaded node", NODE_SEEDS.count(), |seed| {
+            mainstem_simulation::run(seed, |world| Box::pin(overload(world, 1)));
+        });
+    }
+
+    #[test]
+    fn overloaded_cluster_keeps_its_budgets_and_its_messages() {
+        seeds::all("overloaded cluster", CLUSTER_SEEDS.count(), |seed| {
+            mainstem_simulation::run(seed, |world| Box::pin(overload(world, 3)));
+        });
+    }
 }

@@ -95,12 +95,18 @@ fn lost(policy: Policy) -> u64 {
     lost
 }
 
-#[test]
-fn the_defaults_lose_nothing_when_all_nodes_lose_their_power() {
-    assert_eq!(lost(Policy::Always), 0);
-}
+mod slow {
+    mod durability {
+        use super::super::*;
 
-#[test]
-fn interval_loses_no_more_than_the_last_when_all_nodes_lose_their_power() {
-    assert!(lost(Policy::Interval) > 0, "something may be lost");
+        #[test]
+        fn the_defaults_lose_nothing_when_all_nodes_lose_their_power() {
+            assert_eq!(lost(Policy::Always), 0);
+        }
+
+        #[test]
+        fn interval_loses_no_more_than_the_last_when_all_nodes_lose_their_power() {
+            assert!(lost(Policy::Interval) > 0, "something may be lost");
+        }
+    }
 }

@@ -313,23 +313,34 @@ fn count(run: &Run, what: &'static str) {
     *run.report.borrow_mut().operations.entry(what).or_default() += 1;
 }
 
-/// In this seed a segment is repacked after its upload has timed out, and then its partition gets another leader.
-#[test]
-fn a_repacked_segment_does_not_put_the_store_ahead() {
-    run(142);
+mod fixed_seeds {
+    mod slow {
+        use super::super::*;
+
+        /// In this seed a segment is repacked after its upload has timed out, and then its partition gets
+        /// another leader.
+        #[test]
+        fn a_repacked_segment_does_not_put_the_store_ahead() {
+            run(142);
+        }
+    }
 }
 
-#[test]
-fn features_keep_their_promises_together() {
-    let total = Mutex::new(BTreeMap::<String, u64>::new());
-    let seeds = seeds::all("combined", SEEDS.count(), |seed| {
-        for (what, count) in run(seed) {
-            *total.lock().entry(what).or_default() += count;
+mod slow {
+    use super::*;
+
+    #[test]
+    fn features_keep_their_promises_together() {
+        let total = Mutex::new(BTreeMap::<String, u64>::new());
+        let seeds = seeds::all("combined", SEEDS.count(), |seed| {
+            for (what, count) in run(seed) {
+                *total.lock().entry(what).or_default() += count;
+            }
+        });
+        let total = total.into_inner();
+        println!("{seeds} seeds: {total:#?}");
+        for what in [backups::RESTORED, routes::CHANGED] {
+            assert!(total.contains_key(what) || seeds < SEEDS.long, "no {what}");
         }
-    });
-    let total = total.into_inner();
-    println!("{seeds} seeds: {total:#?}");
-    for what in [backups::RESTORED, routes::CHANGED] {
-        assert!(total.contains_key(what) || seeds < SEEDS.long, "no {what}");
     }
 }

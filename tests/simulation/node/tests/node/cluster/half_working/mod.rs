@@ -225,23 +225,29 @@ fn draw_victims(dice: &mut Dice, cluster: &Cluster) -> Vec<HostId> {
     }
 }
 
-#[test]
-fn clients_are_served_under_random_defects() {
-    seeds::all("half-working", SEEDS.count(), |seed| {
-        let mut dice = Dice::new(seed).fork();
-        let scene = Scene {
-            brokers: if seed % 3 == 2 { 5 } else { 3 },
-            gateways: dice.one_in(3).into(),
-            has_scratch_topics: dice.one_in(3),
-            rolls_often: dice.one_in(3),
-            ..THREE
-        };
-        // A long fault shows whether a node that returns too early harms the clients again.
-        let time = if dice.one_in(4) { 3 * FAULT } else { FAULT };
-        play("random defects", seed, scene, async |stage| {
-            let victims = draw_victims(&mut dice, &stage.cluster);
-            let defects = defects::draw(&mut dice, &victims, &stage.cluster.hosts);
-            stage.hold(&defects, time).await;
-        });
-    });
+mod slow {
+    mod seeded {
+        use super::super::*;
+
+        #[test]
+        fn clients_are_served_under_random_defects() {
+            seeds::all("half-working", SEEDS.count(), |seed| {
+                let mut dice = Dice::new(seed).fork();
+                let scene = Scene {
+                    brokers: if seed % 3 == 2 { 5 } else { 3 },
+                    gateways: dice.one_in(3).into(),
+                    has_scratch_topics: dice.one_in(3),
+                    rolls_often: dice.one_in(3),
+                    ..THREE
+                };
+                // A long fault shows whether a node that returns too early harms the clients again.
+                let time = if dice.one_in(4) { 3 * FAULT } else { FAULT };
+                play("random defects", seed, scene, async |stage| {
+                    let victims = draw_victims(&mut dice, &stage.cluster);
+                    let defects = defects::draw(&mut dice, &victims, &stage.cluster.hosts);
+                    stage.hold(&defects, time).await;
+                });
+            });
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! Variants of the scenes, most with the controller as the victim. `make test` leaves them out.
+//! Variants of the scenes, most with the controller as the victim.
 
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use super::{
 use crate::cluster::security::{ask, caller};
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn controller_loses_both_peers_beside_a_scratch_topic() {
     hold(WITH_SCRATCH_TOPICS, |nodes| {
         both_ways(Cut, &nodes[..1], &nodes[1..])
@@ -26,6 +27,7 @@ fn controller_loses_both_peers_beside_a_scratch_topic() {
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn two_of_five_with_the_controller_lose_the_others() {
     hold(FIVE, |nodes| {
         both_ways(Cut, &[nodes[0], nodes[4]], &nodes[1..4])
@@ -33,21 +35,25 @@ fn two_of_five_with_the_controller_lose_the_others() {
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn controller_reaches_only_a_bare_majority_of_five() {
     hold(FIVE, |nodes| both_ways(Cut, &nodes[3..], &[nodes[0]]));
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn one_way_cut_to_the_controller() {
     hold(THREE, |nodes| one_way(Cut, &[nodes[1]], &[nodes[0]]));
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn controller_sends_but_receives_nothing() {
     hold(THREE, |nodes| one_way(Cut, nodes, &[nodes[0]]));
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn gateway_loses_the_controller() {
     hold(WITH_GATEWAY, |nodes| {
         both_ways(Cut, &[nodes[3]], &[nodes[0]])
@@ -55,6 +61,7 @@ fn gateway_loses_the_controller() {
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn gateway_has_a_wrong_mtu() {
     hold(WITH_GATEWAY, |nodes| {
         both_ways(WrongMtu, &[nodes[3]], nodes)
@@ -62,17 +69,20 @@ fn gateway_has_a_wrong_mtu() {
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn controller_has_a_wrong_mtu() {
     hold(THREE, |nodes| both_ways(WrongMtu, &[nodes[0]], nodes));
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn controller_has_a_slow_disk() {
     hold(THREE, |nodes| vec![Defect::SlowDisk(nodes[0])]);
 }
 
 /// The route's publishes would wait until the sidelined node confirms the change.
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn a_route_is_rejected_while_a_node_cannot_confirm_it() {
     run(THREE, async |stage| {
         let cluster = &stage.cluster;
@@ -111,6 +121,7 @@ fn a_route_is_rejected_while_a_node_cannot_confirm_it() {
 
 /// The publishers offer more than the lines to one node can carry, for as long as the fault lasts.
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn node_is_behind_full_lines() {
     run(THREE, async |stage| {
         let Stage {
@@ -135,6 +146,7 @@ fn node_is_behind_full_lines() {
 
 /// The publishers offer more than the lines between the nodes can carry during the fault.
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn overloaded_lines_sideline_nobody() {
     run(EVENLY_BAD, async |stage| {
         let Stage {
@@ -153,6 +165,7 @@ fn overloaded_lines_sideline_nobody() {
 
 /// All lines are alike, and a publisher at the leader of one topic fills only that leader's lines.
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn busy_lines_of_one_leader_sideline_nobody() {
     run(EVENLY_BAD, async |stage| {
         let Stage {
@@ -173,6 +186,7 @@ fn busy_lines_of_one_leader_sideline_nobody() {
 
 /// Each node runs for a tenth of the time, and waits for up to a second for its next turn.
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn overloaded_processors_sideline_nobody() {
     run(EVEN, async |stage| {
         let Stage { cluster, .. } = stage;
@@ -194,6 +208,7 @@ fn overloaded_processors_sideline_nobody() {
 
 /// The checks must notice both a client that hangs and one that is only slow.
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn cut_and_slow_disk_break_the_rule_without_sidelining() {
     let scene = Scene {
         has_sidelining: false,

@@ -233,14 +233,21 @@ fn run(seed: u64, faults: Duration) -> (u64, u64) {
     })
 }
 
-#[test]
-fn acknowledged_changes_hold_and_nothing_removed_comes_back() {
-    seeds::all("security", SEEDS.count(), |seed| {
-        run(seed, FAULTS);
-    });
+mod slow {
+    mod seeded {
+        use super::super::*;
+
+        #[test]
+        fn acknowledged_changes_hold_and_nothing_removed_comes_back() {
+            seeds::all("security", SEEDS.count(), |seed| {
+                run(seed, FAULTS);
+            });
+        }
+    }
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn secured_clusters_repeat_their_history() {
     for seed in mainstem_simulation::seeds(1) {
         let digests = BTreeSet::from([0, 1].map(|_| run(seed, FAULTS / 3)));

@@ -41,33 +41,37 @@ fn logins_need_neither_the_leader_of_the_users_nor_a_quorum() {
     });
 }
 
-#[test]
-fn acls_beyond_one_command_are_created_and_beyond_the_limit_none() {
-    mainstem_simulation::run(1, |world| async move {
-        let secured = Secured::start(&world).await;
-        let nodes = secured.living();
-        let create = |count: usize, name: String| {
-            ask(&nodes[0].1, HEALS, move |broker| async move {
-                let acls = (0..count).map(|user| allow_read(format!("User:{user}"), &name));
-                let authorizer = security(&broker).authorizer();
-                let created = authorizer
-                    .create_acls(&caller("admin"), acls.collect())
-                    .await;
-                created.map_err(|error| error.code)
-            })
-        };
-        let too_many = create(ACLS_MAX, "t".to_owned()).await;
-        assert_eq!(too_many, Some(Err(ErrorCode::InvalidRequest)));
-        // Over 8 MiB.
-        let name = "n".repeat(4000);
-        assert_eq!(create(2200, name.clone()).await, Some(Ok(2200)));
-        assert_eq!(create(3, name).await, Some(Ok(0)));
-        // At another node, which may not have heard of them yet.
-        let deleted = ask(&nodes[1].1, HEALS, |broker| async move {
-            let (authorizer, all) = (security(&broker).authorizer(), [AclFilter::default()]);
-            let deleted = authorizer.delete_acls(&caller("admin"), &all).await;
-            (deleted.unwrap()[0].len(), authorizer.acls(&all[0]).len())
+mod slow {
+    use super::*;
+
+    #[test]
+    fn acls_beyond_one_command_are_created_and_beyond_the_limit_none() {
+        mainstem_simulation::run(1, |world| async move {
+            let secured = Secured::start(&world).await;
+            let nodes = secured.living();
+            let create = |count: usize, name: String| {
+                ask(&nodes[0].1, HEALS, move |broker| async move {
+                    let acls = (0..count).map(|user| allow_read(format!("User:{user}"), &name));
+                    let authorizer = security(&broker).authorizer();
+                    let created = authorizer
+                        .create_acls(&caller("admin"), acls.collect())
+                        .await;
+                    created.map_err(|error| error.code)
+                })
+            };
+            let too_many = create(ACLS_MAX, "t".to_owned()).await;
+            assert_eq!(too_many, Some(Err(ErrorCode::InvalidRequest)));
+            // Over 8 MiB.
+            let name = "n".repeat(4000);
+            assert_eq!(create(2200, name.clone()).await, Some(Ok(2200)));
+            assert_eq!(create(3, name).await, Some(Ok(0)));
+            // At another node, which may not have heard of them yet.
+            let deleted = ask(&nodes[1].1, HEALS, |broker| async move {
+                let (authorizer, all) = (security(&broker).authorizer(), [AclFilter::default()]);
+                let deleted = authorizer.delete_acls(&caller("admin"), &all).await;
+                (deleted.unwrap()[0].len(), authorizer.acls(&all[0]).len())
+            });
+            assert_eq!(deleted.await, Some((1 + 2200, 0)));
         });
-        assert_eq!(deleted.await, Some((1 + 2200, 0)));
-    });
+    }
 }

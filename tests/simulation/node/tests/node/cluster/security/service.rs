@@ -113,45 +113,49 @@ async fn expect(
     assert_eq!(user, Some(Ok(())), "the stored user in round {round}");
 }
 
-#[test]
-fn a_failing_login_service_admits_nobody_and_leaves_no_trace() {
-    seeds::all("login service", SEEDS.count(), |seed| {
-        mainstem_simulation::run(seed, |world| async move {
-            let address = SocketAddr::new(CLIENTS.ip(), PORT);
-            let url = format!("http://{address}/login");
-            let flags = [
-                ("mainstem.auth.http.url", url.as_str()),
-                ("mainstem.auth.http.max.requests", "2"),
-                ("mainstem.auth.http.deny.cache.ms", "600000"),
-                ("insecure", "true"),
-            ];
-            let secured = Box::pin(Secured::start_with(&world, &flags)).await;
-            let (mut dice, index) = (world.dice(9000), secured.enter(Kind::User));
-            assert!(secured.change(&mut dice, index, true).await);
-            secured.sleep(SPREADS).await;
-            let item = secured.entries.borrow()[index].item.clone();
-            let stored = (item.user, item.password.unwrap());
-            let (_, node) = secured.any_node(&mut dice).unwrap();
-            let unavailable = Err(LoginError::Unavailable);
+mod seeded {
+    use super::*;
 
-            // Nothing listens yet.
-            expect(&node, 0, &stored, unavailable).await;
-            let env = world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env;
-            let listener = env.net.listen(address).await.unwrap();
-            let mood = Arc::new(Mutex::new(HEALTHY));
-            env.spawn("login service", serve(env.clone(), listener, mood.clone()));
-            expect(&node, 0, &stored, Ok(())).await;
+    #[test]
+    fn a_failing_login_service_admits_nobody_and_leaves_no_trace() {
+        seeds::all("login service", SEEDS.count(), |seed| {
+            mainstem_simulation::run(seed, |world| async move {
+                let address = SocketAddr::new(CLIENTS.ip(), PORT);
+                let url = format!("http://{address}/login");
+                let flags = [
+                    ("mainstem.auth.http.url", url.as_str()),
+                    ("mainstem.auth.http.max.requests", "2"),
+                    ("mainstem.auth.http.deny.cache.ms", "600000"),
+                    ("insecure", "true"),
+                ];
+                let secured = Box::pin(Secured::start_with(&world, &flags)).await;
+                let (mut dice, index) = (world.dice(9000), secured.enter(Kind::User));
+                assert!(secured.change(&mut dice, index, true).await);
+                secured.sleep(SPREADS).await;
+                let item = secured.entries.borrow()[index].item.clone();
+                let stored = (item.user, item.password.unwrap());
+                let (_, node) = secured.any_node(&mut dice).unwrap();
+                let unavailable = Err(LoginError::Unavailable);
 
-            let mut failures = FAILURES;
-            failures.rotate_left(dice.index(FAILURES.len()));
-            for (round, failure) in (1..).zip(failures) {
-                *mood.lock() = failure;
-                expect(&node, round, &stored, unavailable).await;
-                // The calls that their logins have given up end meanwhile.
-                secured.sleep(LATE).await;
-                *mood.lock() = HEALTHY;
-                expect(&node, round, &stored, Ok(())).await;
-            }
+                // Nothing listens yet.
+                expect(&node, 0, &stored, unavailable).await;
+                let env = world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env;
+                let listener = env.net.listen(address).await.unwrap();
+                let mood = Arc::new(Mutex::new(HEALTHY));
+                env.spawn("login service", serve(env.clone(), listener, mood.clone()));
+                expect(&node, 0, &stored, Ok(())).await;
+
+                let mut failures = FAILURES;
+                failures.rotate_left(dice.index(FAILURES.len()));
+                for (round, failure) in (1..).zip(failures) {
+                    *mood.lock() = failure;
+                    expect(&node, round, &stored, unavailable).await;
+                    // The calls that their logins have given up end meanwhile.
+                    secured.sleep(LATE).await;
+                    *mood.lock() = HEALTHY;
+                    expect(&node, round, &stored, Ok(())).await;
+                }
+            });
         });
-    });
+    }
 }

@@ -213,19 +213,26 @@ fn run(seed: u64, totals: &Mutex<Totals>) {
     });
 }
 
-#[test]
-fn clusters_keep_every_record_of_a_share_group_until_it_is_accepted_or_exhausted() {
-    let totals = Mutex::new(Totals::default());
-    let seeds = seeds::all("shares", SEEDS.count(), |seed| run(seed, &totals));
-    let totals = totals.into_inner();
-    println!("{seeds} seeds: {totals:?}");
-    let has_retried = totals.exhausted > 0 && totals.repeated > totals.exhausted;
-    let has_rolled = totals.accepted > totals.exhausted && totals.epochs > 0;
-    assert!((has_retried && has_rolled) || seeds < SEEDS.short);
+mod slow {
+    mod seeded {
+        use super::super::*;
+
+        #[test]
+        fn clusters_keep_every_record_of_a_share_group_until_it_is_accepted_or_exhausted() {
+            let totals = Mutex::new(Totals::default());
+            let seeds = seeds::all("shares", SEEDS.count(), |seed| run(seed, &totals));
+            let totals = totals.into_inner();
+            println!("{seeds} seeds: {totals:?}");
+            let has_retried = totals.exhausted > 0 && totals.repeated > totals.exhausted;
+            let has_rolled = totals.accepted > totals.exhausted && totals.epochs > 0;
+            assert!((has_retried && has_rolled) || seeds < SEEDS.short);
+        }
+    }
 }
 
 #[cfg(debug_assertions)]
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn planted_share_bug_is_caught() {
     use mainstem_broker::Shares;
 

@@ -179,31 +179,38 @@ fn run(seed: u64, faults: Duration, keep: bool) -> (Counts, String) {
     })
 }
 
-#[test]
-fn tiered_clusters_keep_their_history_and_leave_nothing_behind() {
-    let total = Mutex::new(Counts::new());
-    let seeds = seeds::all("tier", SEEDS.count(), |seed| {
-        let (counts, _) = run(seed, FAULTS, false);
-        for what in [COMMITS, DROPS, STORE_READS] {
-            assert!(counts.get(what) >= Some(&10), "few {what}: {counts:?}");
+mod slow {
+    mod seeded {
+        use super::super::*;
+
+        #[test]
+        fn tiered_clusters_keep_their_history_and_leave_nothing_behind() {
+            let total = Mutex::new(Counts::new());
+            let seeds = seeds::all("tier", SEEDS.count(), |seed| {
+                let (counts, _) = run(seed, FAULTS, false);
+                for what in [COMMITS, DROPS, STORE_READS] {
+                    assert!(counts.get(what) >= Some(&10), "few {what}: {counts:?}");
+                }
+                for (what, count) in counts {
+                    *total.lock().entry(what).or_default() += count;
+                }
+            });
+            let total = total.into_inner();
+            println!("{seeds} seeds: {total:#?}");
+            for (what, within) in [
+                (ORPHANS, SEEDS.short),
+                (REPACKS, SEEDS.short),
+                (STALE_COMMITS, SEEDS.long),
+            ] {
+                assert!(total.get(what) > Some(&0) || seeds < within, "no {what}");
+            }
         }
-        for (what, count) in counts {
-            *total.lock().entry(what).or_default() += count;
-        }
-    });
-    let total = total.into_inner();
-    println!("{seeds} seeds: {total:#?}");
-    for (what, within) in [
-        (ORPHANS, SEEDS.short),
-        (REPACKS, SEEDS.short),
-        (STALE_COMMITS, SEEDS.long),
-    ] {
-        assert!(total.get(what) > Some(&0) || seeds < within, "no {what}");
     }
 }
 
 /// The seed is as good as any other.
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn tiered_clusters_survive_one_more_fault_schedule() {
     run(40, FAULTS, false);
 }
@@ -237,6 +244,7 @@ fn segment_is_uploaded_after_the_clock_is_set_back() {
 }
 
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn tiered_clusters_repeat_their_history() {
     // By default one with gateways.
     let seed = mainstem_simulation::seeds(2).end - 1;
@@ -247,6 +255,7 @@ fn tiered_clusters_repeat_their_history() {
 
 #[cfg(debug_assertions)]
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn planted_drop_before_commit_is_caught() {
     use mainstem_metadata::rules::{Rule, without};
 

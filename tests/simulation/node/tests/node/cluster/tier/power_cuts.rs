@@ -184,11 +184,18 @@ async fn cut_at_every_step(world: World) -> u64 {
     unreachable!("the steps end")
 }
 
-#[test]
-fn power_cut_at_any_step_of_an_upload_loses_nothing() {
-    seeds::all("tier power cuts", SEEDS.count(), |seed| {
-        let steps = mainstem_simulation::run(seed, |world| Box::pin(cut_at_every_step(world)));
-        println!("seed {seed}: {steps} steps");
-        assert!(steps >= STEPS_MIN, "only {steps} steps");
-    });
+mod slow {
+    mod seeded {
+        use super::super::*;
+
+        #[test]
+        fn power_cut_at_any_step_of_an_upload_loses_nothing() {
+            seeds::all("tier power cuts", SEEDS.count(), |seed| {
+                let steps =
+                    mainstem_simulation::run(seed, |world| Box::pin(cut_at_every_step(world)));
+                println!("seed {seed}: {steps} steps");
+                assert!(steps >= STEPS_MIN, "only {steps} steps");
+            });
+        }
+    }
 }

@@ -175,23 +175,30 @@ fn run(seed: u64) -> Fates {
     })
 }
 
-#[test]
-fn consumers_read_whole_committed_transactions_once() {
-    let total = Mutex::new(Fates::new());
-    let seeds = seeds::all("transactions", SEEDS.count(), |seed| {
-        let fates = run(seed);
-        for fate in [Fate::Committed, Fate::Aborted] {
-            assert!(fates.get(&fate) >= Some(&OUTCOMES_MIN), "{fates:?}");
+mod slow {
+    mod seeded {
+        use super::super::*;
+
+        #[test]
+        fn consumers_read_whole_committed_transactions_once() {
+            let total = Mutex::new(Fates::new());
+            let seeds = seeds::all("transactions", SEEDS.count(), |seed| {
+                let fates = run(seed);
+                for fate in [Fate::Committed, Fate::Aborted] {
+                    assert!(fates.get(&fate) >= Some(&OUTCOMES_MIN), "{fates:?}");
+                }
+                for (fate, count) in fates {
+                    *total.lock().entry(fate).or_default() += count;
+                }
+            });
+            println!("{seeds} seeds: {:?}", total.into_inner());
         }
-        for (fate, count) in fates {
-            *total.lock().entry(fate).or_default() += count;
-        }
-    });
-    println!("{seeds} seeds: {:?}", total.into_inner());
+    }
 }
 
 #[cfg(debug_assertions)]
 #[test]
+#[ignore = "long: run by `make test-long`"]
 fn planted_transaction_bugs_are_caught() {
     use mainstem_log::planted::{Bug, plant};
 
