@@ -44,11 +44,7 @@ pub fn process_env() -> Vec<(String, String)> {
 
 /// Returns the variable that sets `key`. A leading `mainstem.` in the key is not repeated.
 pub(crate) fn env_name(key: &str) -> String {
-    env_alias(key.strip_prefix("mainstem.").unwrap_or(key))
-}
-
-/// Returns the alternative variable for `key`, which has the whole key after the prefix.
-pub(crate) fn env_alias(key: &str) -> String {
+    let key = key.strip_prefix("mainstem.").unwrap_or(key);
     let upper = key.to_ascii_uppercase();
     format!("{ENV_PREFIX}{}", upper.replace(['.', '-'], "_"))
 }
@@ -67,7 +63,7 @@ pub(crate) fn settable_names() -> impl Iterator<Item = &'static str> {
 impl Loader {
     pub(crate) fn env(&mut self, variables: &[(String, String)]) {
         let by_variable: HashMap<String, &'static str> = settable_names()
-            .flat_map(|name| [(env_name(name), name), (env_alias(name), name)])
+            .map(|name| (env_name(name), name))
             .collect();
         let mut ours: Vec<&(String, String)> = variables
             .iter()
@@ -78,18 +74,12 @@ impl Loader {
         ours.sort();
         for (name, value) in &ours {
             let place = Place::Env { name: name.clone() };
-            let Some(key) = by_variable.get(name) else {
-                match crate::mqtt_listeners::key_of_variable(name) {
-                    Some(key) => self.set(&key, value, place),
-                    None => self.unknown_variable(name, place),
-                }
-                continue;
-            };
-            let primary = env_name(key);
-            if *name != primary && ours.iter().any(|(other, _)| *other == primary) {
-                self.warn(key, place, Problem::Ignored(format!("{primary} is set")));
-            } else {
+            if let Some(key) = by_variable.get(name) {
                 self.set(key, value, place);
+            } else if let Some(key) = crate::mqtt_listeners::key_of_variable(name) {
+                self.set(&key, value, place);
+            } else {
+                self.unknown_variable(name, place);
             }
         }
     }
@@ -120,12 +110,21 @@ impl Loader {
         if is_service_link(bare) {
             return;
         }
+
         let mut endings = bare.match_indices('_').map(|(at, _)| &bare[at + 1..]);
-        let suggestion = if endings.any(is_service_link) {
-            None
-        } else {
-            nearest(bare).map(env_name)
-        };
+        if endings.any(is_service_link) {
+            self.warn("", place, Problem::UnknownVariable { suggestion: None });
+            return;
+        }
+
+        // Such a variable is surely meant for the node, and may hold a security setting.
+        if bare.starts_with(ENV_PREFIX) {
+            let text = format!("the prefix is not repeated: use {bare}");
+            self.fail("", place, Problem::Other(text));
+            return;
+        }
+
+        let suggestion = nearest(bare).map(env_name);
         self.warn("", place, Problem::UnknownVariable { suggestion });
     }
 }

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use crate::{
     check,
-    env::env_alias,
+    env::env_name,
     error::{Place, Problem},
     load::Loader,
     mount_point,
@@ -128,7 +128,7 @@ fn setting_names() -> impl Iterator<Item = &'static str> {
 /// Returns the key of a named listener that an environment variable sets, if any.
 pub(crate) fn key_of_variable(variable: &str) -> Option<String> {
     let rest = variable
-        .strip_prefix(&env_alias(MQTT_LISTENERS_PREFIX))?
+        .strip_prefix(&env_name(MQTT_LISTENERS_PREFIX))?
         .to_ascii_lowercase();
     setting_names().find_map(|setting| {
         let name = rest.strip_suffix(&format!("_{}", setting.replace('.', "_")))?;

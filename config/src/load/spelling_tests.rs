@@ -11,7 +11,7 @@ use super::{
 use crate::{
     address::host_name,
     broker_keys,
-    env::{env_alias, env_name, is_service_link, settable_names},
+    env::{env_name, is_service_link, settable_names},
     load_file, validate_topic,
     value::Allowed,
 };
@@ -225,17 +225,22 @@ fn a_tilde_is_the_home_directory() {
 }
 
 #[test]
-fn variables_need_not_repeat_the_product_name() {
-    let short = "MAINSTEM_LOG_LEVEL";
-    let long = "MAINSTEM_MAINSTEM_LOG_LEVEL";
-    for name in [short, long] {
-        let loaded = env(&[(name, "debug")]);
-        assert!(loaded.warnings.is_empty());
-        assert_eq!(loaded.config.expect(name).log_level, "debug");
-    }
-    let both = env(&[(short, "debug"), (long, "trace")]);
-    assert!(warnings(&both)[0].ends_with("ignored: MAINSTEM_LOG_LEVEL is set"));
-    assert_eq!(both.config.expect("valid").log_level, "debug");
+fn variables_do_not_repeat_the_product_name() {
+    let loaded = env(&[("MAINSTEM_LOG_LEVEL", "debug")]);
+    assert!(loaded.warnings.is_empty());
+    assert_eq!(loaded.config.expect("valid").log_level, "debug");
+
+    let repeated = env(&[("MAINSTEM_MAINSTEM_SECURITY_ENABLE", "true")]);
+    let error = repeated.config.expect_err("rejected").to_string();
+    assert!(error.contains("use MAINSTEM_SECURITY_ENABLE"), "{error}");
+
+    // Kubernetes sets these beside a Service called `mainstem-mainstem`.
+    let links = env(&[
+        ("MAINSTEM_MAINSTEM_PORT", "tcp://10.0.0.7:9092"),
+        ("MAINSTEM_MAINSTEM_SERVICE_HOST", "10.0.0.7"),
+    ]);
+    assert!(links.config.is_ok());
+
     assert_eq!(
         warnings(&env(&[("MAINSTEM_LOG_LEVL", "debug")])),
         [
@@ -248,11 +253,10 @@ fn variables_need_not_repeat_the_product_name() {
 fn no_variable_means_two_keys_or_could_come_from_a_kubernetes_service() {
     let mut keys = BTreeMap::new();
     for key in settable_names() {
-        for name in [env_name(key), env_alias(key)] {
-            let mut endings = name.match_indices('_').map(|(at, _)| &name[at + 1..]);
-            assert!(!endings.any(is_service_link), "{name}");
-            assert_eq!(*keys.entry(name).or_insert(key), key);
-        }
+        let name = env_name(key);
+        let mut endings = name.match_indices('_').map(|(at, _)| &name[at + 1..]);
+        assert!(!endings.any(is_service_link), "{name}");
+        assert_eq!(*keys.entry(name).or_insert(key), key);
     }
 }
 

@@ -73,7 +73,8 @@ class Installed(Broker):
 
     def environment(self):
         keys = self.settings | {f"{name}.listen": f"{self.host}:{port}" for name, port in self.ports.items()}
-        return [f"MAINSTEM_{key.upper().replace('.', '_')}={value}" for key, value in keys.items()]
+        names = {key: key.removeprefix("mainstem.").upper().replace(".", "_") for key in keys}
+        return [f"MAINSTEM_{names[key]}={value}" for key, value in keys.items()]
 
     def command(self):
         return self.root.command(*self.environment(), *self.words)
