@@ -28,70 +28,10 @@ static STDERR: OnceLock<LogWriter> = OnceLock::new();
 /// lock.
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
-/// The prefixes that a filter may name, each with the module path that the prefix stands for. The
-/// first match counts.
-const ALIASES: &[(&str, &str)] = &[
-    ("mainstem::admin", "mainstem_admin_api"),
-    ("mainstem::data_dir", "mainstem_process::data_dir"),
-    ("mainstem::http_api", "mainstem_admin_api"),
-    ("mainstem::http_client", "mainstem_http_client"),
-    ("mainstem::process", "mainstem_process::metrics"),
-    ("mainstem::watchdog", "mainstem_process::watchdog"),
-    ("mainstem_kafka::", "mainstem_kafka_server::"),
-    ("mainstem_broker::admin", "mainstem_broker_core::cluster"),
-    (
-        "mainstem_broker::cluster",
-        "mainstem_broker_core::cluster::brokers",
-    ),
-    ("mainstem_broker::groups", "mainstem_broker_groups::groups"),
-    (
-        "mainstem_broker::mqtt::admin",
-        "mainstem_broker_mqtt::operator",
-    ),
-    (
-        "mainstem_broker::mqtt::delayed",
-        "mainstem_broker_mqtt_delayed",
-    ),
-    (
-        "mainstem_broker::mqtt::drops",
-        "mainstem_broker_mqtt_base::drops",
-    ),
-    (
-        "mainstem_broker::mqtt::retained",
-        "mainstem_broker_mqtt_retained",
-    ),
-    (
-        "mainstem_broker::mqtt::routes",
-        "mainstem_broker_mqtt_routes",
-    ),
-    (
-        "mainstem_broker_mqtt::delayed",
-        "mainstem_broker_mqtt_delayed",
-    ),
-    (
-        "mainstem_broker_mqtt::drops",
-        "mainstem_broker_mqtt_base::drops",
-    ),
-    (
-        "mainstem_broker_mqtt::retained",
-        "mainstem_broker_mqtt_retained",
-    ),
-    (
-        "mainstem_broker_mqtt::routes",
-        "mainstem_broker_mqtt_routes",
-    ),
-    (
-        "mainstem_broker_mqtt::session::starts",
-        "mainstem_broker_mqtt::starts",
-    ),
-    ("mainstem_broker::mqtt", "mainstem_broker_mqtt"),
-    ("mainstem_broker::security", "mainstem_broker_security"),
-    (
-        "mainstem_broker::transactions",
-        "mainstem_broker_groups::transactions",
-    ),
-    ("mainstem_broker::", "mainstem_broker_core::"),
-];
+/// The manual's name for the MQTT engine in a filter.
+const MQTT_ALIAS: &str = "mainstem_broker::mqtt";
+/// The start of the names of the MQTT engine's crates.
+const MQTT_CRATES: &str = "mainstem_broker_mqtt";
 
 /// Turns events into lines.
 struct LineLayer {
@@ -133,18 +73,14 @@ fn dynamic_filter(level: &str) -> Result<EnvFilter, String> {
 }
 
 fn filter_of(level: &str) -> Result<EnvFilter, String> {
+    let directives = level.replace(MQTT_ALIAS, MQTT_CRATES);
+
     // openraft logs routine events as errors, although the caller handles each: a peer that has not
     // started yet, a membership change that waits for another, a call during shutdown. The metadata
     // service logs the real failures. An operator who wants openraft's lines must name openraft in
     // the filter. Audit events are written at every level.
-    let resolve = |directive: &str| {
-        ALIASES.iter().find_map(|(alias, path)| {
-            Some(format!("{path}{},", directive.trim().strip_prefix(alias)?))
-        })
-    };
-    let resolved: String = level.split(',').filter_map(resolve).collect();
     EnvFilter::try_new(format!(
-        "openraft=off,openraft::replication=off,{AUDIT_TARGET}=info,{resolved}{level}"
+        "openraft=off,openraft::replication=off,{AUDIT_TARGET}=info,{directives}"
     ))
     .map_err(|error| format!("mainstem.log.level '{level}': {error}"))
 }

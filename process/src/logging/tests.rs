@@ -179,23 +179,15 @@ fn a_blocked_output_blocks_no_caller_and_what_is_dropped_is_counted() {
 }
 
 #[test]
-fn filters_reach_the_layers_by_the_facades_name() {
+fn filters_reach_the_mqtt_engine_by_the_manuals_name() {
     use tracing::{Level, enabled};
     for (level, expected) in [
-        ("info", [0, 0, 0, 0, 0]),
-        ("info,mainstem_broker=debug", [1, 1, 1, 1, 1]),
-        ("info,mainstem_broker::mqtt=debug", [1, 1, 0, 0, 0]),
+        ("info", [0, 0, 0]),
+        ("info,mainstem_broker=debug", [1, 1, 1]),
+        ("info,mainstem_broker::mqtt=debug", [1, 1, 0]),
         (
-            "mainstem_broker::mqtt,mainstem_broker::mqtt::admin=off",
-            [1, 0, 0, 0, 0],
-        ),
-        (
-            "mainstem_broker=debug,mainstem_broker::transactions=warn",
-            [1, 1, 0, 1, 1],
-        ),
-        (
-            "mainstem_broker::tier::upload=debug,mainstem_broker::backup=debug",
-            [0, 0, 0, 1, 1],
+            "mainstem_broker::mqtt,mainstem_broker::mqtt::session=off",
+            [0, 1, 0],
         ),
     ] {
         let config = Config {
@@ -206,32 +198,12 @@ fn filters_reach_the_layers_by_the_facades_name() {
         let found = tracing::subscriber::with_default(subscriber, || {
             [
                 enabled!(target: "mainstem_broker_mqtt::session", Level::DEBUG),
-                enabled!(target: "mainstem_broker_mqtt::operator::trace", Level::DEBUG),
+                enabled!(target: "mainstem_broker_mqtt_retained::index", Level::DEBUG),
                 enabled!(target: "mainstem_broker_groups::transactions", Level::DEBUG),
-                enabled!(target: "mainstem_broker_core::tier::upload", Level::DEBUG),
-                enabled!(target: "mainstem_broker::backup", Level::DEBUG),
             ]
         });
         assert_eq!(found.map(u8::from), expected, "{level}");
     }
-}
-
-#[test]
-fn filters_reach_a_module_by_its_released_path() {
-    use tracing::{Level, enabled};
-    let config = Config {
-        log_level: "warn,mainstem::http_api=debug,mainstem_kafka::connection=debug".to_owned(),
-        ..Config::default()
-    };
-    let subscriber = tracing_subscriber::registry().with(filter(&config).expect("valid"));
-    let found = tracing::subscriber::with_default(subscriber, || {
-        [
-            enabled!(target: "mainstem_admin_api::login", Level::DEBUG),
-            enabled!(target: "mainstem_kafka_server::connection", Level::DEBUG),
-            enabled!(target: "mainstem_kafka_server::gateway", Level::DEBUG),
-        ]
-    });
-    assert_eq!(found, [true, true, false]);
 }
 
 #[test]

@@ -22,7 +22,7 @@ UNKNOWN_PARTITION, INVALID_FACTOR, INVALID_ASSIGNMENT, NO_REASSIGNMENT = 3, 38, 
 @pytest.fixture(scope="module")
 def cluster(request):
     settings = {
-        "mainstem.log.level": "info,mainstem_broker::coordinator=debug",
+        "mainstem.log.level": "info,mainstem_broker_core::coordinator=debug",
         # The balancer would move the leaders that the tests watch.
         "leader.imbalance.check.interval.seconds": "3600",
     }
