@@ -62,8 +62,6 @@ pub enum Form {
     Natural,
     /// Like [`Self::Shown`], but a Protobuf map that repeats a key is a list of its entries.
     RepeatedKeys,
-    /// Like [`Self::Shown`], but every Protobuf map is a list of its entries.
-    Entries,
 }
 
 impl Schema {

@@ -294,7 +294,6 @@ fn a_map_is_also_a_list_of_entries() {
     let single = json!({"tags": [{"key": "a", "value": 1}]});
     let bare = schema.encode(&single).unwrap();
     assert_round_trip(&schema, &bare, &json!({"tags": {"a": 1}}));
-    assert_eq!(schema.decode_as(&bare, Form::Entries), Ok(single));
     assert_eq!(
         schema.decode_as(&bare, Form::RepeatedKeys),
         schema.decode(&bare)
@@ -316,5 +315,4 @@ fn a_struct_is_never_a_list_of_entries() {
 
     let natural = schema.decode_as(&bare, Form::Natural).unwrap();
     assert_eq!(natural["object"], object);
-    assert_eq!(schema.decode_as(&bare, Form::Entries), schema.decode(&bare));
 }

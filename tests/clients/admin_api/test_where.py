@@ -137,13 +137,16 @@ def test_a_mistake_is_named(api, condition, problem):
 
 
 @pytest.mark.parametrize("text", TEXTS)
-def test_a_lone_test_for_equality_needs_no_quotes(api, cli, text):
+def test_a_text_with_the_syntax_of_a_condition_needs_quotes(api, cli, text):
+    assert api.get_status("/records", topic="texts", where=f"m={text}") == 400
+    assert "--where: invalid condition" in search(cli, f"m={text}", topic="texts", code=2)[1]
+
     offset = TEXTS.index(text)
     others = [other for other in range(len(TEXTS)) if other != offset]
-    for form, offsets in (("m={}", [offset]), ("m == {} ", [offset]), ('m="{}"', [offset]), ("m!={}", others)):
-        assert [record["offset"] for record in api.records(topic="texts", where=form.format(text))] == offsets, form
-    assert search(cli, f"m={text}", topic="texts") == ([offset], "")
-    assert search(cli, f"m={text}", "n=1", topic="texts") == ([offset], "")
+    quoted = '"' + text.replace('"', '""') + '"'
+    for form, offsets in (("m={}", [offset]), ("m == {} ", [offset]), ("m!={}", others)):
+        assert [record["offset"] for record in api.records(topic="texts", where=form.format(quoted))] == offsets, form
+    assert search(cli, f"m={quoted}", "n=1", topic="texts") == ([offset], "")
 
 
 def test_numbers_in_other_records_do_not_hide_a_text(api):

@@ -133,7 +133,7 @@ def fetch_map(scripted, topic, key_type):
     return api
 
 
-def test_a_registrys_map_is_an_object_and_a_list_of_entries(scripted):
+def test_a_registrys_map_is_a_list_of_entries_only_if_a_key_repeats(scripted):
     api = fetch_map(scripted, "tagged", "string")
     repeated = {"tags": [{"key": "a", "value": 3}, {"key": "a", "value": 4}]}
     for value in ({"tags": {"a": 1}}, {"tags": [{"key": "a", "value": 2}]}, repeated):
@@ -141,10 +141,8 @@ def test_a_registrys_map_is_an_object_and_a_list_of_entries(scripted):
 
     assert decoded(api, "tagged") == [{"tags": {"a": 1}}, {"tags": {"a": 2}}, repeated]
     assert column(api, "tagged", "tags.a") == ["1", "2", "4"]
-    assert column(api, "tagged", "tags.0.value") == ["1", "2", "3"]
+    assert column(api, "tagged", "tags.0.value") == [None, None, "3"]
     assert column(api, "tagged", "tags.1.key") == [None, None, "a"]
-    assert json.loads(column(api, "tagged", "tags.0")[0]) == {"key": "a", "value": 1}
-    assert len(api.records(topic="tagged", where="tags.0.value>1")) == 2
 
 
 def test_a_missing_key_is_not_taken_for_a_position(scripted):
@@ -154,7 +152,6 @@ def test_a_missing_key_is_not_taken_for_a_position(scripted):
 
     assert column(api, "slots", "tags.0")[:2] == ["1", None]
     assert column(api, "slots", "tags.7") == [None, "2", "4"]
-    assert column(api, "slots", "tags.0.value") == ["1", "2", "3"]
 
 
 def test_a_map_of_a_file_keeps_the_last_entry_of_a_key(scripted):

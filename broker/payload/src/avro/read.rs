@@ -34,7 +34,7 @@ pub(crate) fn check(types: &Types, bare: &[u8]) -> Result<(), PayloadError> {
 pub(crate) fn decode(types: &Types, bare: &[u8], form: Form) -> Result<Value, PayloadError> {
     let form = match form {
         // These differ from the shown form only in Protobuf.
-        Form::RepeatedKeys | Form::Entries => Form::Shown,
+        Form::RepeatedKeys => Form::Shown,
         other => other,
     };
 

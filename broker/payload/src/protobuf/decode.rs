@@ -97,7 +97,7 @@ impl Decoder<'_> {
 
         Ok(match self.form {
             Form::Natural => json_forms::natural(message, object),
-            Form::Shown | Form::Unnamed | Form::RepeatedKeys | Form::Entries => object.into(),
+            Form::Shown | Form::Unnamed | Form::RepeatedKeys => object.into(),
         })
     }
 
@@ -125,11 +125,7 @@ impl Decoder<'_> {
 
     /// Returns a map as the list of its `entries`, or as an object, where a key's last entry counts.
     fn map(&self, field: &Field, entries: Vec<Value>) -> Value {
-        let wants_list = match self.form {
-            Form::Entries => true,
-            Form::RepeatedKeys => repeats_a_key(&entries),
-            Form::Shown | Form::Unnamed | Form::Natural => false,
-        };
+        let wants_list = self.form == Form::RepeatedKeys && repeats_a_key(&entries);
         if wants_list && self.descriptors.is_listable_map(field) {
             return entries.into();
         }

@@ -173,11 +173,9 @@ impl Decoder {
         };
         let by_version = || {
             let (id, schema) = self.fitting_version(stored)?;
-            let form = match (id, form) {
-                (Some(_), _) => registry_form(schema, form),
-                // A schema that is in no registry declares its maps, so they are never lists.
-                (None, Form::Entries) => Form::Shown,
-                (None, _) => form,
+            let form = match id {
+                Some(_) => registry_form(schema, form),
+                None => form,
             };
             Some((encoding_of(schema), schema.decode_as(bare, form).ok()?))
         };

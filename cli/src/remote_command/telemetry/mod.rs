@@ -147,8 +147,10 @@ impl Reading {
             if query["until"].is_null() {
                 query["until"] = json!(page.tail);
             }
-            if let Some(condition) = &mut condition {
-                condition.add(found.condition)?;
+            if let Some(condition) = &mut condition
+                && let Some(report) = found.condition
+            {
+                condition.add(report);
             }
 
             let has_enough = each(page.items, &mut query)?.is_break();

@@ -4,7 +4,6 @@
 //! unknown. A mistyped field therefore selects nothing, and the condition reports that field. The
 //! module does no I/O.
 
-mod literal;
 mod parse;
 
 use std::{
@@ -28,8 +27,6 @@ type Lookup<'a, 'v> = &'a dyn Fn(&str) -> Option<&'v Value>;
 #[derive(Debug)]
 pub struct Condition {
     root: Expression,
-    strict_text: String,
-    is_plain: bool,
     has_tested: AtomicBool,
     /// The error for the first comparison that has met a number with an operand that is none.
     mismatch: OnceLock<String>,
@@ -110,34 +107,11 @@ impl Condition {
     /// # Errors
     /// [`Error::Invalid`], with the place and the kind of the first mistake.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        Self::parse_strict(text).or_else(|mistake| {
-            let quoted = literal::with_quotes(text);
-            let repaired = quoted.and_then(|quoted| Self::parse_strict(&quoted).ok());
-            repaired.ok_or(Error::Invalid(mistake))
-        })
-    }
-
-    fn parse_strict(text: &str) -> Result<Self, String> {
-        let root = parse::condition(text)?;
         Ok(Self {
-            is_plain: matches!(&root, Expression::Comparison(only) if only.is_plain(text.trim())),
-            root,
-            strict_text: text.to_owned(),
+            root: parse::condition(text).map_err(Error::Invalid)?,
             has_tested: AtomicBool::new(false),
             mismatch: OnceLock::new(),
         })
-    }
-
-    /// Returns the condition with the quotes that a lone comparison may omit. This form can be a
-    /// part of a longer condition.
-    pub fn strict_text(&self) -> &str {
-        &self.strict_text
-    }
-
-    /// Whether a node that sends no [`ConditionReport`] gives the right answer. Such a node knows
-    /// only one comparison, and takes all that follows the operator for the operand.
-    pub fn is_plain(&self) -> bool {
-        self.is_plain
     }
 
     /// Whether a payload meets the condition.
@@ -256,20 +230,6 @@ impl Expression {
     }
 }
 
-// === impl Comparison ===
-
-impl Comparison {
-    /// See [`Condition::is_plain`]. `source` is the text of the whole condition.
-    fn is_plain(&self, source: &str) -> bool {
-        let is_plain_operand = match &self.operand {
-            Operand::Number(_) => true,
-            Operand::Quoted(text) => source.ends_with('"') && !text.contains('"'),
-            Operand::Bare(text) => !self.operator.orders() && loose_number(text).is_none(),
-        };
-        is_plain_operand && !source.starts_with(['(', '"', '\''])
-    }
-}
-
 // === impl Operator ===
 
 impl Operator {
@@ -316,13 +276,10 @@ mod tests {
     }
 
     #[test]
-    fn only_a_single_comparison_without_new_syntax_is_plain() {
-        let is_plain = |text| Condition::parse(text).expect(text).is_plain();
-        for text in ["c>30", " s = door open ", "s>=\"a b\""] {
-            assert!(is_plain(text), "{text}");
-        }
-        for text in ["(c>1)", "not c>1", "s='a'", "\"c\">1", "c>30C", "c=+5"] {
-            assert!(!is_plain(text), "{text}");
+    fn a_text_with_the_syntax_of_a_condition_needs_quotes() {
+        for text in ["a->b", "<none>", "ok :)", "black and white"] {
+            assert!(Condition::parse(&format!("s={text}")).is_err(), "{text}");
+            assert!(Condition::parse(&format!("s='{text}'")).is_ok(), "{text}");
         }
     }
 }

@@ -21,9 +21,9 @@ const COMPARISONS_MAX: usize = 32;
 const DEPTH_MAX: usize = 16;
 /// The number of characters that an error quotes from the place of the mistake.
 const SHOWN_CHARS_MAX: usize = 40;
-pub(super) const OPERATOR_CHARS: [char; 4] = ['=', '!', '<', '>'];
-pub(super) const QUOTES: [char; 2] = ['"', '\''];
-pub(super) const CURLY_QUOTES: [char; 3] = ['“', '„', '‘'];
+const OPERATOR_CHARS: [char; 4] = ['=', '!', '<', '>'];
+const QUOTES: [char; 2] = ['"', '\''];
+const CURLY_QUOTES: [char; 3] = ['“', '„', '‘'];
 
 const NO_COMPARISON: &str = "expected a field, one of = != < <= > >=, and a value, as in celsius>30; \
     a text that contains `and` or `or` needs quotes";
@@ -59,7 +59,7 @@ fn after_keyword<'a>(text: &'a str, keyword: &str) -> Option<&'a str> {
     (is_whole && word.eq_ignore_ascii_case(keyword)).then_some(rest)
 }
 
-pub(super) fn starts_with_junction(text: &str) -> bool {
+fn starts_with_junction(text: &str) -> bool {
     after_keyword(text, "and").is_some() || after_keyword(text, "or").is_some()
 }
 
