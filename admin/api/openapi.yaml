@@ -1966,7 +1966,7 @@ components:
       description: The time for which all lost devices are known, or null for the whole 7 days. A restart can shorten it.
       type: [integer, 'null']
     TroubleSummary:
-      description: A count that is not `complete` is a lower bound. The count of `failing` is left out while it is 0.
+      description: A count that is not `complete` is a lower bound.
       type: object
       required: [counts, waves, covered_seconds, unreachable]
       properties:

@@ -206,7 +206,7 @@ class MainstemCluster(Cluster):
 
     def status(self, node):
         """What a node says of the cluster, or nothing."""
-        return json.loads(node.ask("/cluster/status") or "{}")
+        return json.loads(node.ask("/api/v1/cluster/status") or "{}")
 
     def leader(self):
         """The number of the node that leads the metadata, where all that run agree, or None."""

@@ -71,7 +71,7 @@ def add_users(node: Node, names: list[str]) -> list[Login]:
     connection = http.client.HTTPConnection("127.0.0.1", node.admin_port, timeout=LIMIT_S)
     logins = []
     for name in names:
-        connection.request("POST", "/users/add", json.dumps({"name": name}).encode(), headers)
+        connection.request("POST", "/api/v1/users/add", json.dumps({"name": name}).encode(), headers)
         response = connection.getresponse()
         body = response.read()
         if response.status >= 300:

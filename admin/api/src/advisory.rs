@@ -9,9 +9,6 @@
 //!   `degraded` as a fault.
 //! - `cluster health --nodes` drops each finding that is marked `advisory`, whatever its kind.
 //! - Below feature level 6, an advisory is only a note.
-//!
-//! The command line of 0.5.0 knows no mark. The node recognises it by its `User-Agent`, and gives
-//! it the advisories as notes with the verdict unchanged.
 
 use std::collections::BTreeSet;
 

@@ -57,8 +57,8 @@ pub struct UsersPage {
     /// The `after` parameter for the next page. `None` on the last page.
     pub next: Option<String>,
     /// The kinds of login by which the answering node admits a name that is not stored:
-    /// `certificate`, `pre-shared key`, `token` and `login service`. `None` from an older node.
-    pub other_logins: Option<Vec<String>>,
+    /// `certificate`, `pre-shared key`, `token` and `login service`.
+    pub other_logins: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]

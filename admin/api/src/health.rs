@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use axum::http::header::USER_AGENT;
 use mainstem_env::Timeline;
 use mainstem_metadata::{Complete, FeatureLevel, Image};
 use mainstem_record::BrokerId;
@@ -54,8 +53,6 @@ pub struct Health {
 struct Status {
     not_ready_because: Vec<String>,
     degraded: Vec<String>,
-    /// Absent from the status of a node of 0.5.0 or older.
-    #[serde(default)]
     advisories: BTreeSet<Advisory>,
 }
 
@@ -110,13 +107,6 @@ fn degraded(node: BrokerId, faults: &[String]) -> Vec<Attention> {
 fn advisories(node: BrokerId, advisories: &BTreeSet<Advisory>) -> Vec<Attention> {
     let finding = |advisory| Attention::of_advisory(node, advisory);
     advisories.iter().map(finding).collect()
-}
-
-/// Whether the caller is the command line of 0.5.0, whose `--nodes` does not know advisories. That
-/// flag accepts any verdict without reasons, so this caller gets the advisories among the notes.
-fn predates_advisories(call: &Call) -> bool {
-    let agent = call.head.headers.get(USER_AGENT);
-    agent.is_some_and(|agent| agent.as_bytes().starts_with(b"mainstem/0.5."))
 }
 
 /// Describes the last step of the cluster's time, if it is recent.
@@ -279,13 +269,13 @@ pub(super) async fn health(call: Call) -> Reply {
         }
     }
 
-    Ok(as_json(&Health::of(found, predates_advisories(&call))))
+    Ok(as_json(&Health::of(found)))
 }
 
 // === impl Health ===
 
 impl Health {
-    fn of(mut attention: Vec<Attention>, lists_advisories_as_notes: bool) -> Self {
+    fn of(mut attention: Vec<Attention>) -> Self {
         attention.sort_by_key(|finding| finding.severity);
         let verdict = match attention.first().map(|finding| finding.severity) {
             Some(Severity::Impaired) => Verdict::Impaired,
@@ -296,8 +286,7 @@ impl Health {
         let mut reasons = Vec::new();
         let mut notes = Vec::new();
         for finding in &attention {
-            if finding.severity == Severity::Note || (finding.advisory && lists_advisories_as_notes)
-            {
+            if finding.severity == Severity::Note {
                 notes.push(finding.text.clone());
             } else {
                 reasons.push(finding.text.clone());

@@ -31,17 +31,15 @@ pub struct AlterLink {
     pub check: Option<bool>,
 }
 
-/// The body of `/links/skip`. Defaults are not serialized, because a node of an earlier release
-/// rejects unknown fields.
+/// The body of `/links/skip`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SkipLink {
     pub name: String,
     /// The topic whose first set-aside message is deleted. `None` passes the blocked record.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
     /// True to delete all set-aside messages of `topic`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub all: bool,
 }
 
@@ -51,7 +49,6 @@ pub struct SkipLink {
 pub struct RetryLink {
     pub name: String,
     /// The topic whose set-aside messages are sent. `None` stands for all topics.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
 }
 

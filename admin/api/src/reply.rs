@@ -54,6 +54,9 @@ pub(super) enum Rejection {
     UnknownMountPoints(BrokerId),
     #[error("no such route; GET /api/v1 lists them")]
     NoRoute,
+    /// The route with this path is served only with the prefix.
+    #[error("no such route; use /api/v1{0}, or the command line of this node's release")]
+    NoPrefix(&'static str),
     #[error("this route takes {0}")]
     Method(&'static str),
     #[error("this route takes Content-Type: application/json")]
@@ -148,7 +151,7 @@ impl Rejection {
             | Self::OtherSite
             | Self::UnknownHost => StatusCode::FORBIDDEN,
             Self::NoCredentials | Self::Lapsed | Self::Login(_) => StatusCode::UNAUTHORIZED,
-            Self::NoRoute | Self::NotFound(_) => StatusCode::NOT_FOUND,
+            Self::NoRoute | Self::NoPrefix(_) | Self::NotFound(_) => StatusCode::NOT_FOUND,
             Self::Method(_) => StatusCode::METHOD_NOT_ALLOWED,
             Self::NotJson => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::TooLarge(_) | Self::TooManyValues(_) => StatusCode::PAYLOAD_TOO_LARGE,

@@ -15,7 +15,7 @@ use super::{
     debug, groups, health, links,
     mqtt::{self, act, inspect},
     quotas, records,
-    reply::{Reply, as_json},
+    reply::{Rejection, Reply, as_json},
     revocations, schemas, setup, status, tier, tokens, topics, user_import, user_test, users,
     warnings,
 };
@@ -33,6 +33,16 @@ const PAGES: &[Route] = &[
 
 /// The list of routes, served at the prefix, and at `/` to a caller that asks for JSON.
 const INDEX: Route = read("/", |_| now(index()));
+
+/// The routes for probes and scrapers, which are served with and without the prefix.
+const MONITORING: &[Route] = &[
+    open("/healthz", |_| now(Ok("ok\n".into_response()))),
+    open("/readyz", |call| now(status::readyz(call.admin()))),
+    Route::new("/metrics", Access::Scrape, |call| {
+        now(Ok(status::metrics(call.admin(), &call.head.headers)))
+    }),
+    read("/status", |call| now(status::status(&call))),
+];
 
 /// The routes that are served only with the prefix.
 const VERSIONED: &[Route] = &[
@@ -172,16 +182,6 @@ const VERSIONED: &[Route] = &[
     lookup("/mqtt/retained/tree", |call| {
         Box::pin(inspect::retained_tree(call))
     }),
-];
-
-/// The routes that are served with and without the prefix.
-const ALIASED: &[Route] = &[
-    open("/healthz", |_| now(Ok("ok\n".into_response()))),
-    open("/readyz", |call| now(status::readyz(call.admin()))),
-    Route::new("/metrics", Access::Scrape, |call| {
-        now(Ok(status::metrics(call.admin(), &call.head.headers)))
-    }),
-    read("/status", |call| now(status::status(&call))),
     read("/cluster/status", |call| Box::pin(status::cluster_of(call))),
     read("/cluster/nodes", |call| now(status::nodes_of(call.admin()))),
     change("/cluster/drain", |call| Box::pin(cluster::drain(call))),
@@ -317,15 +317,26 @@ pub(super) fn find(path: &str, wants_json: bool) -> (Option<&'static Route>, &st
         Some(rest) => (VERSIONED, rest, matches!(rest, "" | "/")),
         None => (PAGES, path, path == "/" && wants_json),
     };
-    let found = own.iter().chain(ALIASED).find(|route| route.path == path);
+    let found = own
+        .iter()
+        .chain(MONITORING)
+        .find(|route| route.path == path);
     (if is_index { Some(&INDEX) } else { found }, path)
+}
+
+/// Returns the rejection of a `path` for which [`find`] has no route.
+pub(super) fn unknown(path: &str) -> Rejection {
+    match VERSIONED.iter().find(|route| route.path == path) {
+        Some(route) => Rejection::NoPrefix(route.path),
+        None => Rejection::NoRoute,
+    }
 }
 
 fn index() -> Reply {
     let routes = [&INDEX]
         .into_iter()
+        .chain(MONITORING)
         .chain(VERSIONED)
-        .chain(ALIASED)
         .map(|route| {
             let needs = route.access.needs().map(Operation::name);
             json!({ "method": route.access.method(), "path": route.path, "needs": needs })
@@ -365,6 +376,25 @@ impl Access {
             }
             Self::Publish => Some(Operation::Write),
             Self::Change => Some(Operation::Alter),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_routes_for_monitoring_need_no_prefix() {
+        for path in ["/healthz", "/readyz", "/metrics", "/status"] {
+            assert!(find(path, false).0.is_some(), "{path}");
+            assert!(find(&format!("{PREFIX}{path}"), false).0.is_some());
+        }
+
+        for Route { path, .. } in VERSIONED {
+            assert!(find(path, false).0.is_none(), "{path}");
+            let text = unknown(path).to_string();
+            assert!(text.contains(&format!("{PREFIX}{path}")), "{text}");
         }
     }
 }

@@ -17,12 +17,10 @@ pub struct StartRestore {
     /// The topics to restore. Empty means all.
     #[serde(default)]
     pub topics: BTreeSet<String>,
-    /// Whether the store is taken over without watching for an owner that still runs. The field is
-    /// omitted while false, because a node of release 0.2.0 rejects it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// Whether the store is taken over without watching for an owner that still runs.
+    #[serde(default)]
     pub force: bool,
     /// The offsets to skip behind each partition's records. With `None`, no offset is used twice.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset_gap: Option<u64>,
 }
 

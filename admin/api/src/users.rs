@@ -50,7 +50,7 @@ pub(super) async fn list(call: Call) -> Reply {
         .filter(|limit| (1..=USERS_PAGE_MAX).contains(limit))
         .ok_or_else(invalid)?;
 
-    let other_logins = Some(other_logins(&call.admin().node()?.config));
+    let other_logins = other_logins(&call.admin().node()?.config);
     let page = move || {
         let prefix = prefix.unwrap_or_default();
         let is_wanted = |name: &str| name.starts_with(&prefix) && search.finds(name);

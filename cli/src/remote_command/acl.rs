@@ -147,7 +147,7 @@ pub(super) fn host(text: &str) -> Result<String, &'static str> {
 fn add(options: &ConnectionOptions, acls: &[Acl]) -> Result<ExitCode, CommandError> {
     let client = Client::new(options)?;
     let found = warnings::fetch(&client, &PlannedChange::AddAcls(body(acls)))?;
-    let added: RulesAdded = client.post("/acls/add", &body(acls))?;
+    let added: RulesAdded = client.post("/api/v1/acls/add", &body(acls))?;
 
     // The closed topics are part of the result.
     let closed = closed_topics(&added.closed_topics);
@@ -172,7 +172,7 @@ fn show_added(options: &ConnectionOptions, added: &RulesAdded) -> Result<ExitCod
 }
 
 fn remove(options: &ConnectionOptions, acls: &[Acl]) -> Result<ExitCode, CommandError> {
-    let removed: RulesRemoved = Client::new(options)?.post("/acls/remove", &body(acls))?;
+    let removed: RulesRemoved = Client::new(options)?.post("/api/v1/acls/remove", &body(acls))?;
     for operation in acls.iter().map(|acl| acl.operation.name()) {
         if !removed
             .removed
@@ -192,13 +192,14 @@ fn remove(options: &ConnectionOptions, acls: &[Acl]) -> Result<ExitCode, Command
 }
 
 fn list(options: &ConnectionOptions, principal: Option<String>) -> Result<ExitCode, CommandError> {
-    let rules: Vec<Rule> = Client::new(options)?.query("/acls", &RulesQuery { principal })?;
+    let rules: Vec<Rule> =
+        Client::new(options)?.query("/api/v1/acls", &RulesQuery { principal })?;
     output::note_if_empty(options, &rules, "no ACLs");
     output::show(options, &rules, |rules| rules.iter().map(line).collect())
 }
 
 fn check(options: &ConnectionOptions, query: &CheckQuery) -> Result<ExitCode, CommandError> {
-    let checked: Checked = Client::new(options)?.query("/acls/check", query)?;
+    let checked: Checked = Client::new(options)?.query("/api/v1/acls/check", query)?;
     let (verdict, code) = if !checked.allowed {
         ("denied", ExitCode::from(DENIED))
     } else if checked.partly {
@@ -222,7 +223,7 @@ fn import(options: &ConnectionOptions, path: &Path) -> Result<ExitCode, CommandE
         output::warn(&format!("{}: the file has no rules", path.display()));
     }
 
-    let added: RulesAdded = Client::new(options)?.post("/acls/add", &body(&file.acls))?;
+    let added: RulesAdded = Client::new(options)?.post("/api/v1/acls/add", &body(&file.acls))?;
     for warning in withheld_metrics(&added.withheld_metrics) {
         output::warn(&warning);
     }

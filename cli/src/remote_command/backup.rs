@@ -203,7 +203,7 @@ impl BackupArguments {
                 };
                 run_job(
                     &self.options,
-                    "/backup/start",
+                    "/api/v1/backup/start",
                     &body,
                     "backed up",
                     PARTIAL_BACKUP_ADVICE,
@@ -267,7 +267,7 @@ impl BackupArguments {
                         partition,
                         from,
                     };
-                    let page: Page = client.post("/backup/records", &read)?;
+                    let page: Page = client.post("/api/v1/backup/records", &read)?;
                     (partitions, next) = (page.partitions, page.next);
                     newest.add(page);
                 }
@@ -281,12 +281,12 @@ impl BackupArguments {
         };
         Store::ALL.into_iter().try_for_each(&mut copy)?;
 
-        let mut catalog: Box<Catalog> = client.post("/backup/catalog", &())?;
+        let mut catalog: Box<Catalog> = client.post("/api/v1/backup/catalog", &())?;
         // An older node does not have the share store. The catalog is fetched again after the copy,
         // because the store's offsets must not exceed the catalog's end offsets.
         if catalog.has(Store::Shares) {
             copy(Store::Shares)?;
-            catalog = client.post("/backup/catalog", &())?;
+            catalog = client.post("/api/v1/backup/catalog", &())?;
         }
 
         // An older node lacks these two stores as well. The records depend on no offsets, and may
@@ -389,7 +389,7 @@ impl RestoreArguments {
             };
             let code = run_job(
                 &self.options,
-                "/restore/start",
+                "/api/v1/restore/start",
                 &body,
                 "restored",
                 PARTIAL_RESTORE_ADVICE,
@@ -429,13 +429,14 @@ impl RestoreArguments {
         }
 
         let client = Client::for_backups(&self.options)?.waiting(BEGIN_WAIT_MAX);
-        let Restored { run, warnings } = client.post("/restore/catalog", &begin)?;
+        let Restored { run, warnings } = client.post("/api/v1/restore/catalog", &begin)?;
         for warning in &warnings {
             output::warn(warning);
         }
         warn_of_uncertain(&user_ids.uncertain());
 
-        let write = |chunk| client.post::<()>("/restore/records", &WriteRecords { run, chunk });
+        let write =
+            |chunk| client.post::<()>("/api/v1/restore/records", &WriteRecords { run, chunk });
         let written = read(path, |line| match line {
             Line::Records(chunk) => write(Some(user_ids.mark_removed(chunk))),
             _ => Ok(()),

@@ -166,7 +166,7 @@ pub(super) fn run_job(
             (total, mib) => format!("{step}: {} of {total} partitions, {mib} MiB", status.done),
         });
         std::thread::sleep(POLL_PAUSE);
-        status = client.get("/backup/status").inspect_err(|_| {
+        status = client.get("/api/v1/backup/status").inspect_err(|_| {
             output::warn(INTERRUPTED_WARNING);
         })?;
         if status.id != id {

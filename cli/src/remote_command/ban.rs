@@ -70,21 +70,22 @@ impl Action for BanAction {
                     value: body.value.clone(),
                 };
                 warnings::show(&client, &planned)?;
-                let ban: Ban = client.post("/bans/add", &body)?;
+                let ban: Ban = client.post("/api/v1/bans/add", &body)?;
                 output::show(options, &ban, |ban| vec![format!("banned {}", line(ban))])
             }
             Self::Remove(target) => {
                 let kind = target.kind;
                 let value = target.checked_value()?;
                 let body = RemoveBan { kind, value };
-                let removed: RemoveBan = Client::new(options)?.post("/bans/remove", &body)?;
+                let removed: RemoveBan =
+                    Client::new(options)?.post("/api/v1/bans/remove", &body)?;
                 output::show(options, &removed, |ban| {
                     let value = escape::value(&ban.value);
                     vec![format!("removed the ban of {} {value}", kind.name())]
                 })
             }
             Self::List => {
-                let bans: Vec<Ban> = Client::new(options)?.get("/bans")?;
+                let bans: Vec<Ban> = Client::new(options)?.get("/api/v1/bans")?;
                 output::note_if_empty(options, &bans, "no bans");
                 output::show(options, &bans, |bans| bans.iter().map(line).collect())
             }

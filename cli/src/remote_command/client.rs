@@ -24,11 +24,6 @@ const QUERY_BYTES_MAX: usize = 4 << 10;
 /// The timeout of a request, which must allow for an import of all ACLs.
 pub(super) const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(120);
 
-/// The prefix of the routes that older versions do not serve.
-const API_V1: &str = "/api/v1/";
-/// A route under `API_V1` that requires no rights.
-const API_V1_INFO: &str = "/api/v1/info";
-
 pub(super) struct Client {
     runtime: Runtime,
     target: ConnectionTarget,
@@ -204,21 +199,11 @@ impl Client {
         body: Vec<u8>,
     ) -> Result<T, CommandError> {
         let response = self.send(method, path, body)?;
-        match response.status() {
-            StatusCode::OK => {}
-            StatusCode::NOT_FOUND if path.starts_with(API_V1) && self.lacks_api_v1() => {
-                let reason =
-                    "no /api/v1 here: upgrade the node, or check that this is its admin.listen";
-                return Err(self.unreachable(reason.to_owned()));
-            }
-            _ => return Err(self.rejected(&response)),
+        if response.status() != StatusCode::OK {
+            return Err(self.rejected(&response));
         }
-        serde_json::from_slice(response.body()).map_err(|error| self.unexpected(&error.to_string()))
-    }
 
-    fn lacks_api_v1(&self) -> bool {
-        let response = self.send(Method::GET, API_V1_INFO, Vec::new());
-        response.is_ok_and(|response| response.status() == StatusCode::NOT_FOUND)
+        serde_json::from_slice(response.body()).map_err(|error| self.unexpected(&error.to_string()))
     }
 
     fn send(

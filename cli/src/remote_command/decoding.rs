@@ -1,7 +1,5 @@
-//! Asks a node for decoded records, in the widest form that the node's version knows, and keeps a
-//! guess from passing for a payload.
+//! Asks a node for decoded records, and keeps a guess from passing for a payload.
 
-use hyper::StatusCode;
 use mainstem_broker::{mqtt_api::Binary, operator_api::Decoded};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -46,14 +44,6 @@ pub(super) fn look_up<T: DeserializeOwned>(
     encoding: &str,
 ) -> Result<T, CommandError> {
     let mut query = query.clone();
-    if encoding == "auto" {
-        query["decode"] = json!("all");
-        match client.look_up(path, &query) {
-            // An older node knows no schemas, and rejects the value.
-            Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => {}
-            page => return page,
-        }
-    }
-    query["decode"] = json!(encoding);
+    query["decode"] = json!(if encoding == "auto" { "all" } else { encoding });
     client.look_up(path, &query)
 }

@@ -43,32 +43,32 @@ const GROUPS: Listing = Listing {
 };
 const USERS: Listing = Listing {
     command: "user list",
-    path: "/users",
+    path: "/api/v1/users",
     search: "prefix",
     items: "users",
     name: "name",
 };
 const SESSIONS: Listing = Listing {
     command: "mqtt sessions",
-    path: "/mqtt/sessions",
+    path: "/api/v1/mqtt/sessions",
     search: "prefix",
     items: "items",
     name: "client_id",
 };
 const CLIENTS: Listing = Listing {
     command: "mqtt clients",
-    path: "/mqtt/clients",
+    path: "/api/v1/mqtt/clients",
     ..SESSIONS
 };
 
 /// The routes that get no suggestion, each with the listing command to recommend.
 const OTHERS: [(&str, &str); 6] = [
-    ("/acls/remove", "acl list"),
-    ("/bans/remove", "ban list"),
-    ("/quotas/remove", "quota list"),
-    ("/mqtt/routes/remove", "mqtt route list"),
-    ("/mqtt/retained/show", "mqtt retained"),
-    ("/mqtt/retained/delete", "mqtt retained"),
+    ("/api/v1/acls/remove", "acl list"),
+    ("/api/v1/bans/remove", "ban list"),
+    ("/api/v1/quotas/remove", "quota list"),
+    ("/api/v1/mqtt/routes/remove", "mqtt route list"),
+    ("/api/v1/mqtt/retained/show", "mqtt retained"),
+    ("/api/v1/mqtt/retained/delete", "mqtt retained"),
 ];
 
 /// Returns the hint for a request that failed with 404 and `reason`. The API has no error code for

@@ -115,15 +115,15 @@ impl Action for QuotaAction {
 
                 let entity = entity.entity();
                 let quotas = quotas.iter().copied().collect();
-                client.post("/quotas/set", &EntityQuotas { entity, quotas })?
+                client.post("/api/v1/quotas/set", &EntityQuotas { entity, quotas })?
             }
             Self::Remove { entity, keys } => {
                 let entity = entity.entity();
                 let keys = keys.clone();
-                client.post("/quotas/remove", &RemoveQuotas { entity, keys })?
+                client.post("/api/v1/quotas/remove", &RemoveQuotas { entity, keys })?
             }
             Self::List => {
-                let all: Vec<EntityQuotas> = client.get("/quotas")?;
+                let all: Vec<EntityQuotas> = client.get("/api/v1/quotas")?;
                 output::note_if_empty(options, &all, "no quotas");
                 return output::show(options, &all, |all| all.iter().map(line).collect());
             }

@@ -150,7 +150,7 @@ fn confirm_removal(client: &Client, body: &RemoveUser) -> Result<(), CommandErro
         ..body.clone()
     };
     // No other failure may stop a revocation.
-    if let Err(error) = client.post::<UserRemoved>("/users/remove", &trial)
+    if let Err(error) = client.post::<UserRemoved>("/api/v1/users/remove", &trial)
         && error.status() == Some(StatusCode::NOT_FOUND)
     {
         return Err(error);
@@ -178,7 +178,7 @@ fn remove(
     }
 
     let client = client.waiting(RESPONSE_WAIT_MAX);
-    let removed: UserRemoved = client.post("/users/remove", body)?;
+    let removed: UserRemoved = client.post("/api/v1/users/remove", body)?;
     if found.is_none() {
         output::warn("failed to check whether a certificate or token can still log in");
     }
@@ -213,7 +213,7 @@ pub(super) fn all(client: &Client) -> Result<Vec<User>, CommandError> {
     };
     let mut users = Vec::new();
     loop {
-        let page: UsersPage = client.query("/users", &query)?;
+        let page: UsersPage = client.query("/api/v1/users", &query)?;
         users.extend(page.users);
         query.after = page.next;
         if query.after.is_none() {
@@ -331,7 +331,7 @@ fn send(
         users: users.collect(),
         validate_only,
     };
-    client.post("/users/import", &body)
+    client.post("/api/v1/users/import", &body)
 }
 
 /// Converts the rejection of one user to an error that names the user's line.
@@ -355,7 +355,7 @@ impl Action for UserAction {
         match self {
             Self::Add(user) => {
                 spelling::check_user(&user.name)?;
-                user.send(options, user.body(true)?, "/users/add", "added")
+                user.send(options, user.body(true)?, "/api/v1/users/add", "added")
             }
             Self::Passwd {
                 user,
@@ -373,7 +373,7 @@ impl Action for UserAction {
                     keep_old_seconds: *keep_old,
                     ..user.body(sets_roles)?
                 };
-                user.send(options, body, "/users/passwd", "changed")
+                user.send(options, body, "/api/v1/users/passwd", "changed")
             }
             Self::Remove {
                 name,

@@ -8,7 +8,6 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Args;
-use hyper::StatusCode;
 use mainstem_admin_api::user_import::{
     ApplyImport, BATCH_USERS_MAX, FILE_BYTES_MAX, ImportPlan, PlanImport,
 };
@@ -195,13 +194,7 @@ impl SheetArguments {
             file: Binary::Base64(STANDARD.encode(input::read(path, FILE_BYTES_MAX as u64)?)),
             roles: self.roles.clone(),
         };
-        let plan: ImportPlan = match client.post("/api/v1/users/import/plan", &body) {
-            Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => {
-                let reason = "the node runs an older release, which cannot import a CSV";
-                return Err(CommandError::rejected(reason));
-            }
-            plan => plan?,
-        };
+        let plan: ImportPlan = client.post("/api/v1/users/import/plan", &body)?;
 
         if !plan.bad_rows.is_empty() {
             let lines = plan.bad_rows.into_iter().map(|row| LineNote {

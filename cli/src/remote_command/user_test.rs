@@ -57,7 +57,7 @@ impl TestArguments {
             client_id: self.client_id.clone(),
             kafka: self.kafka,
         };
-        let tested: UserTested = client.post("/users/test", &body)?;
+        let tested: UserTested = client.post("/api/v1/users/test", &body)?;
 
         let (verdict, code) = match tested.result {
             TestResult::Allowed => ("allowed", ExitCode::SUCCESS),

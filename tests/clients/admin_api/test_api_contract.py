@@ -43,9 +43,12 @@ def test_the_node_serves_the_file_and_has_exactly_its_routes(broker):
             assert (status != 405) == (method in methods), (method, path, status)
 
 
-def test_unversioned_routes_answer_alike(broker):
-    for path in ("/healthz", "/cluster/nodes", "/quotas", "/mqtt/routes", "/mqtt/clients", "/users"):
-        assert broker.get(path)[::2] == broker.get(f"/api/v1{path}")[::2], path
+def test_only_the_routes_for_monitoring_need_no_prefix(broker):
+    for path in ("/healthz", "/readyz", "/status", "/metrics"):
+        assert broker.get(path)[0] == broker.get(f"/api/v1{path}")[0] == 200, path
+    for path in ("/cluster/nodes", "/quotas", "/mqtt/routes", "/mqtt/clients", "/users"):
+        status, _, body = broker.get(path)
+        assert status == 404 and f"use /api/v1{path}," in json.loads(body)["error"], path
     assert [broker.get(path)[0] for path in ("/topics", "/api/v2/status", "/api/v1status")] == [404] * 3
 
 

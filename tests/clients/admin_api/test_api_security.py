@@ -300,7 +300,8 @@ def test_a_page_of_another_origin_is_rejected(broker, root, is_secured):
         page = Api(api.node, {**api.headers, **BROWSER, "Origin": origin})
         assert page.post_status("/topics/create", name="planted") == 403, origin
         assert (page.get_status("/topics"), page.post_status("/topics")) == (403, 403), origin
-        assert page.exchange("POST", "/mqtt/publish", b'{"topic": "planted", "payload": {"text": ""}}')[0] == 403
+        message = b'{"topic": "planted", "payload": {"text": ""}}'
+        assert page.exchange("POST", "/api/v1/mqtt/publish", message)[0] == 403
         assert "Access-Control-Allow-Origin" not in page.exchange("OPTIONS", "/api/v1/topics/create")[1]
     assert Api(api.node, {**api.headers, **BROWSER, "Origin": own}).post_status("/topics/create", name="planted") == 200
 

@@ -192,7 +192,7 @@ def test_an_interrupted_restore_is_resumed_and_not_backed_up(backup, make_cluste
     ask(node, "backup", other, "--without-records")
     # Only the first request of a restore.
     begin = json.loads(file.read_bytes().splitlines()[-2]) | {"resume": False, "without_tier": False}
-    url = f"http://{node.host}:{node.ports['admin']}/restore/catalog"
+    url = f"http://{node.host}:{node.ports['admin']}/api/v1/restore/catalog"
     request = urllib.request.Request(url, json.dumps(begin).encode(), {"Content-Type": "application/json"})
     urllib.request.urlopen(request, timeout=LIMIT_S).close()
     assert "finish the restore" in rejection(node, "backup", tmp_path / "partial.backup")

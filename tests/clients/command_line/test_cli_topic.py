@@ -294,7 +294,7 @@ def test_bad_input_is_rejected(cli, admin, line, code, message):
     assert "bad" not in admin.list_topics(timeout=20).topics
 
 
-class OlderNode(BaseHTTPRequestHandler):
+class OtherServer(BaseHTTPRequestHandler):
     """Knows no route, and drops a request to produce."""
 
     def do_GET(self):
@@ -307,17 +307,17 @@ class OlderNode(BaseHTTPRequestHandler):
             self.do_GET()
 
 
-def test_a_node_that_is_older_silent_or_absent_is_explained():
+def test_a_server_that_is_foreign_silent_or_absent_is_explained():
     def error(port, line):
         command = [binary(), "--admin", f"127.0.0.1:{port}", *line.split()]
         done = subprocess.run(command, input="a\nb\n", capture_output=True, text=True, timeout=60)
         assert done.returncode == 1
         return done.stderr
 
-    with HTTPServer(("127.0.0.1", 0), OlderNode) as server:
+    with HTTPServer(("127.0.0.1", 0), OtherServer) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         for line in ("topic list", "topic delete a", "group describe a"):
-            assert "no /api/v1 here: upgrade the node" in error(server.server_port, line)
+            assert "not from a Mainstem admin listener" in error(server.server_port, line)
         assert "records 1 to 2 may or may not be stored" in error(server.server_port, "topic produce a")
         server.shutdown()
     assert error(server.server_port, "topic produce a").endswith("admin.listen?; nothing was stored\n")

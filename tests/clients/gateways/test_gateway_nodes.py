@@ -47,7 +47,7 @@ def described(cluster, gateway):
     """The gateway's line of `cluster nodes` at a broker, once that shows it as live."""
 
     def line():
-        lines = json.loads(cluster.nodes[1].get("/cluster/nodes")[2])
+        lines = json.loads(cluster.nodes[1].get("/api/v1/cluster/nodes")[2])
         return next((one for one in lines if one["node"] == gateway.number and one["fenced"] is False), None)
 
     return until(line, f"gateway {gateway.number} is live", LIMIT_S)

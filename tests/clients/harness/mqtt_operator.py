@@ -67,7 +67,7 @@ class Operator:
         return self._send(path, json.dumps(body).encode())
 
     def _send(self, path: str, body: bytes | None) -> tuple[int, Any]:
-        request = urllib.request.Request(f"{self.url}/mqtt/{path}", body, self.headers)
+        request = urllib.request.Request(f"{self.url}/api/v1/mqtt/{path}", body, self.headers)
         try:
             with urllib.request.urlopen(request, timeout=LIMIT_S, context=self.tls) as answer:
                 return answer.status, json.load(answer)

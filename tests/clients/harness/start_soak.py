@@ -48,7 +48,7 @@ def publish(node: Broker, rounds: Rounds) -> None:
 
 def poll(node: Broker, done: threading.Event) -> None:
     while not done.is_set():
-        assert node.get("/cluster/status", limit_s=LIMIT_S)[0] == 200
+        assert node.get("/api/v1/cluster/status", limit_s=LIMIT_S)[0] == 200
 
 
 def load(node: Broker, seconds: float = 0.0) -> None:

@@ -213,7 +213,7 @@ def parse_status(json_lines: str) -> list[Status]:
 
 def status(node: Broker, topic: str | None = None) -> list[Status]:
     """The tiered partitions, of one topic or of all. It asks the admin route, which costs less than the command."""
-    code, _, body = node.get("/tier/status", limit_s=LIMIT_S)
+    code, _, body = node.get("/api/v1/tier/status", limit_s=LIMIT_S)
     assert code == 200, body
     return [Status(**row) for row in json.loads(body) if topic in (None, row["topic"])]
 

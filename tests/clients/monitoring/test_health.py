@@ -53,19 +53,22 @@ def test_a_blocked_link_is_named_with_its_cause_until_it_is_paused(broker):
         ("impaired", ["1 partition without a leader"], 4),
     ],
 )
-def test_nodes_reads_the_reasons_that_an_older_node_passes_on(verdict, kept, code):
-    ignored = ["Node 2: link central is blocked: denied", "Node 12: backup: the store has failed"]
+def test_nodes_ignores_only_links_and_backups(verdict, kept, code):
+    kinds = dict.fromkeys(kept, "node")
+    kinds |= {"Node 2: link central is blocked: denied": "link", "Node 12: backup: the store has failed": "backup"}
+    attention = [{"kind": kind, "severity": verdict, "text": text} for text, kind in kinds.items()]
 
-    class OlderNode(BaseHTTPRequestHandler):
+    class ScriptedNode(BaseHTTPRequestHandler):
         def do_GET(self):
             self.send_response(200)
             self.end_headers()
-            self.wfile.write(json.dumps({"verdict": verdict, "reasons": kept + ignored}).encode())
+            self.wfile.write(json.dumps({"verdict": verdict, "reasons": list(kinds), "attention": attention}).encode())
 
-    with HTTPServer(("127.0.0.1", 0), OlderNode) as server:
+    with HTTPServer(("127.0.0.1", 0), ScriptedNode) as server:
         threading.Thread(target=server.handle_request, daemon=True).start()
         done = run("cluster", "health", "--nodes", "--json", "--admin", f"127.0.0.1:{server.server_port}", code=code)
-    assert json.loads(done.stdout) == {"verdict": verdict if kept else "healthy", "reasons": kept}
+    health = json.loads(done.stdout)
+    assert (health["verdict"], health["reasons"]) == (verdict if kept else "healthy", kept)
 
 
 @pytest.mark.long

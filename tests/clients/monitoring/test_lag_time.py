@@ -146,7 +146,7 @@ def test_jobs_wait_for_an_offline_member_until_they_are_acknowledged(broker, vis
         api.post("/mqtt/publish", topic=topic, payload={"text": "x"}, qos=qos, properties=properties)
     becomes(lambda: backlog(broker, "jobs"), (3, 5))
     assert "backlog messages=0 payload_bytes=0 complete=true" in cli.text("mqtt", "device", "jobs")
-    assert " waiting=3 " in cli.error("mqtt", "device", "jobs", code=0)
+    assert re.search(r"^shared filter=.* waiting=3 ", cli.text("mqtt", "device", "jobs"), re.MULTILINE)
     assert re.search(r"\$share/jobs/jobs/0 +3 +5h", cli.on_terminal("mqtt", "device", "jobs"))
     (line,) = cli.text("mqtt", "subscriptions", "--shared", "--topic", "jobs/0").splitlines()
     assert " waiting=3 waiting_complete=true " in line and " online=0 offline=1 " in line

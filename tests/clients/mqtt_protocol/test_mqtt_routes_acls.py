@@ -111,10 +111,10 @@ def test_changing_routes_needs_alter_on_the_cluster_and_is_audited(site):
 
     def statuses():
         return [
-            site.node.request("GET", "/mqtt/routes", headers)[0],
-            site.node.request("GET", "/mqtt/routes/test?topic=a", headers)[0],
-            site.node.request("POST", "/mqtt/routes/add", headers, json.dumps(route).encode())[0],
-            site.node.request("POST", "/mqtt/routes/remove", headers, json.dumps(removal).encode())[0],
+            site.node.request("GET", "/api/v1/mqtt/routes", headers)[0],
+            site.node.request("GET", "/api/v1/mqtt/routes/test?topic=a", headers)[0],
+            site.node.request("POST", "/api/v1/mqtt/routes/add", headers, json.dumps(route).encode())[0],
+            site.node.request("POST", "/api/v1/mqtt/routes/remove", headers, json.dumps(removal).encode())[0],
         ]
 
     assert statuses() == [403, 403, 403, 403]
@@ -124,4 +124,4 @@ def test_changing_routes_needs_alter_on_the_cluster_and_is_audited(site):
     assert statuses() == [200, 200, 200, 200]
     for operation in ("add-route", "remove-route"):
         site.node.audited(operation=operation, resource=f"route {route['filter']} to {site.topic}")
-    assert site.node.request("POST", "/mqtt/routes/add", headers, b'{"filter": "a"}')[0] == 400
+    assert site.node.request("POST", "/api/v1/mqtt/routes/add", headers, b'{"filter": "a"}')[0] == 400

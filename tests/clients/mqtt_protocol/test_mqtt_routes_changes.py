@@ -243,7 +243,7 @@ def test_a_route_is_not_added_while_its_former_topic_is_down(three):
 @pytest.mark.long
 def test_a_thousand_routes_work_and_one_more_is_rejected(make_broker):
     node = make_broker("mqtt-routes-limit")
-    fleet, url = Fleet(node, [node]), f"http://{node.host}:{node.ports['admin']}/mqtt/routes/add"
+    fleet, url = Fleet(node, [node]), f"http://{node.host}:{node.ports['admin']}/api/v1/mqtt/routes/add"
     for number in range(1000):
         body = json.dumps({"filter": f"site/{number}/#", "topic": fleet.topic}).encode()
         urllib.request.urlopen(urllib.request.Request(url, body, {"Content-Type": "application/json"})).close()

@@ -70,7 +70,7 @@ class Writer:
         if deployment.is_secured:
             self.add_user("bob", "compacted")
             for route in ("/acls", "/quotas", "/bans"):
-                contents.rules[route] = json.loads(deployment.nodes[0].get(route)[2])
+                contents.rules[route] = json.loads(deployment.nodes[0].get(f"/api/v1{route}")[2])
 
     def back_up(self) -> None:
         self.deployment.back_up_to_file(self.deployment.directory / BACKUP)

@@ -32,7 +32,7 @@ def test_a_scraper_gets_the_metrics_and_nothing_else(secured):
     login = basic("scraper", secured.add_user("scraper"))
     assert secured.request("GET", "/metrics", login)[0] == 403
     secured.allow("User:scraper", "describe", "--metrics")
-    paths = ("/metrics", "/api/v1/metrics", "/status", "/users", "/mqtt/clients")
+    paths = ("/metrics", "/api/v1/metrics", "/status", "/api/v1/users", "/api/v1/mqtt/clients")
     assert [secured.request("GET", path, login)[0] for path in paths] == [200, 200, 403, 403, 403]
 
 

@@ -43,12 +43,12 @@ def rules(node, principal):
 
 
 def state(node):
-    return [node.get(path)[2] for path in ("/users", "/acls", "/quotas", "/bans")]
+    return [node.get(f"/api/v1{path}")[2] for path in ("/users", "/acls", "/quotas", "/bans")]
 
 
 def post(node, path, body):
     headers = {**basic(ADMIN, node.admin_password), **JSON}
-    status, _, answer = node.request("POST", path, headers, json.dumps(body).encode())
+    status, _, answer = node.request("POST", f"/api/v1{path}", headers, json.dumps(body).encode())
     return status, json.loads(answer)
 
 
@@ -193,8 +193,8 @@ def test_time_and_memory_are_bounded(secured):
         huge = {**JSON, "Content-Length": 1 << 40}
         for request, status in [
             (head("GET", "/healthz", {"Padding": "x" * (128 << 10)}), b"431"),
-            (head("POST", "/users/import", huge), b"401"),
-            (head("POST", "/users/import", {**huge, **login}), b"413"),
+            (head("POST", "/api/v1/users/import", huge), b"401"),
+            (head("POST", "/api/v1/users/import", {**huge, **login}), b"413"),
         ]:
             with open_tls(secured) as connection:
                 connection.sendall(request)
@@ -220,7 +220,8 @@ def test_bad_requests_are_explained(secured):
         assert status == expected and reason in answer["error"], (path, answer)
         assert answer.get("index") == (1 if "acls" in body else None)
     assert rules(secured, "User:http") == set()
-    assert [secured.get(f"/users?{query}")[0] for query in ("limit=0", "limit=x", "afte=a", "after=%ff")] == [400] * 4
+    queries = ("limit=0", "limit=x", "afte=a", "after=%ff")
+    assert [secured.get(f"/api/v1/users?{query}")[0] for query in queries] == [400] * 4
 
 
 def begin_request(node, path, user, password, length):
@@ -241,7 +242,7 @@ def begin_request(node, path, user, password, length):
 def test_a_request_that_is_held_open_does_not_outlive_a_revocation(secured, name, revocation, status):
     password, body = secured.add_user(name), json.dumps({"name": f"{name}-again"}).encode()
     secured.allow(f"User:{name}", "alter", "--cluster")
-    with closing(begin_request(secured, "/users/add", name, password, len(body))) as connection:
+    with closing(begin_request(secured, "/api/v1/users/add", name, password, len(body))) as connection:
         secured.cli(*revocation)
         connection.send(body)
         assert connection.getresponse().status == status
@@ -251,7 +252,7 @@ def test_a_request_that_is_held_open_does_not_outlive_a_revocation(secured, name
 def test_guesses_that_do_not_wait_for_their_response_are_audited(secured):
     guesses = 10
     for number in range(guesses):
-        with closing(begin_request(secured, "/users/add", "impatient", f"guess-{number}", 2)) as connection:
+        with closing(begin_request(secured, "/api/v1/users/add", "impatient", f"guess-{number}", 2)) as connection:
             # A half-close: a reset could discard the request before it is read.
             connection.sock.shutdown(socket.SHUT_WR)
             while connection.sock.recv(4096):

@@ -78,7 +78,7 @@ def test_names_travel_safely_and_lists_are_paged(secured):
     assert 'name="page\\u{202e}ü" ' in text and "\u202e" not in text + secured.cli("user", "list", "--json").stdout
     found, after = [], "page"
     while after is not None:
-        page = json.loads(secured.get("/users?" + urlencode({"after": after, "limit": 1}))[2])
+        page = json.loads(secured.get("/api/v1/users?" + urlencode({"after": after, "limit": 1}))[2])
         found, after = found + [user["name"] for user in page["users"]], page["next"]
     assert found == [name for name in users(secured) if name > "page"] and set(names) <= set(found)
     for name in names:

@@ -80,7 +80,7 @@ def salt_of(node, user):
 def post(node, path, body, login=None):
     """The status of a change through admin HTTP."""
     headers = {**basic(*(login or (ADMIN, node.admin_password))), "Content-Type": "application/json"}
-    return node.request("POST", path, headers, json.dumps(body).encode(), limit_s=30)[0]
+    return node.request("POST", f"/api/v1{path}", headers, json.dumps(body).encode(), limit_s=30)[0]
 
 
 def imported(name, password):
@@ -145,7 +145,7 @@ def test_cognitos_access_token_names_its_client_instead_of_an_audience(node, iss
 
 def test_forged_tokens_are_rejected(node, issuer):
     def status(token):
-        return node.request("GET", "/users", {"Authorization": f"Bearer {token}"})[0]
+        return node.request("GET", "/api/v1/users", {"Authorization": f"Bearer {token}"})[0]
 
     assert status(issuer.token("root")) == 200
     reserved = {name: issuer.token(name) for name in (ADMIN, "ANONYMOUS", "*", "")}
@@ -376,7 +376,7 @@ def test_a_broker_that_cannot_load_users_is_not_ready_and_admits_only_the_bootst
     status, _, body = newcomer.request("GET", "/readyz", {})
     assert status == 503 and b"loading users" in body
     for login, code in [((ADMIN, newcomer.admin_password), 200), (("held", password), 503)]:
-        assert newcomer.request("GET", "/users", basic(*login))[0] == code
+        assert newcomer.request("GET", "/api/v1/users", basic(*login))[0] == code
     holder.start()
     newcomer.wait_ready()
     assert log_in(newcomer, "held", password) == 0

@@ -25,7 +25,7 @@ LIMIT_S = 30
 
 def post(node, path, body):
     headers = {**basic(ADMIN, node.admin_password), "Content-Type": "application/json"}
-    return node.request("POST", path, headers, json.dumps(body).encode())[0]
+    return node.request("POST", f"/api/v1{path}", headers, json.dumps(body).encode())[0]
 
 
 def shell(directory, script):
@@ -47,7 +47,8 @@ def import_users(node, directory, *names):
 
 
 def roles(node, name):
-    return next(user["roles"] for user in json.loads(node.get("/users")[2])["users"] if user["name"] == name)
+    users = json.loads(node.get("/api/v1/users")[2])["users"]
+    return next(user["roles"] for user in users if user["name"] == name)
 
 
 def issue_version_1(node, directory):
@@ -131,7 +132,7 @@ def test_a_misspelt_name_is_a_usage_error_but_can_be_removed(secured):
         assert spelling in secured.cli(*command.split(), code=USAGE).stderr
     for path, body, removal in [
         ("/users/add", {"name": "User:bob", "verbatim": True}, "user remove User:bob"),
-        ("/api/v1/users/retire", {"name": "User:d2"}, "ban remove user User:d2"),
+        ("/users/retire", {"name": "User:d2"}, "ban remove user User:d2"),
         (
             "/quotas/set",
             {"entity": {"user": "*"}, "quotas": {"max_connections": 1}},

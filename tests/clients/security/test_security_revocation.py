@@ -148,11 +148,6 @@ def test_a_rejected_or_unreadable_list_degrades_the_health_until_it_is_repaired(
     assert node.metric(REJECTED) == 1
     assert_rolling_change_goes_on(node)
 
-    # The `--nodes` of 0.5.0 passes if there are no reasons.
-    older = Api(node)
-    older.headers["User-Agent"] = "mainstem/0.5.0"
-    assert older.get("/cluster/health") == {**health, "reasons": [], "notes": health["reasons"]}
-
     node.crl.unlink()
     assert wait_finding(node, "failed to read it")["verdict"] == "degraded"
     replace_crl(node, good)

@@ -157,5 +157,5 @@ def test_with_security_readyz_names_only_the_tier_and_status_needs_a_login(make_
     assert "the directory does not exist" in node.status()["degraded"][0]
     tier.create_topic(node, "t")
     assert node.cli("tier", "status").stdout.startswith("topic=t partition=0 ")
-    assert node.request("GET", "/tier/status", {})[0] == 401
+    assert node.request("GET", "/api/v1/tier/status", {})[0] == 401
     node.stop()

@@ -491,8 +491,8 @@ def test_a_restore_needs_alter_on_the_cluster_and_is_audited(store, make_secured
     password = node.add_user("viewer")
     node.allow("User:viewer", "describe", "--cluster")
     headers = {**basic("viewer", password), "Content-Type": "application/json"}
-    assert node.request("POST", "/tier/restore", headers, b"{}")[0] == 403
-    assert node.request("GET", "/tier/restore/status", headers)[0] == 404
+    assert node.request("POST", "/api/v1/tier/restore", headers, b"{}")[0] == 403
+    assert node.request("GET", "/api/v1/tier/restore/status", headers)[0] == 404
     node.cli("tier", "restore", "--force", "--topic", "orders")
     node.audited(operation="take-over-store")
     node.audited(operation="restore-topic", resource="topic orders")

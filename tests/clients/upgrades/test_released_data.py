@@ -402,7 +402,7 @@ def publish_to_routes(deployment, contents, has_records=True):
 def check_users(deployment, contents, has_records=True):
     node = deployment.nodes[0]
     for route, rules in contents.rules.items():
-        assert json.loads(node.get(route)[2]) == rules, route
+        assert json.loads(node.get(f"/api/v1{route}")[2]) == rules, route
     for user in contents.users:
         name, password = user["name"], user["password"]
         login = {"bootstrap.servers": node.sasl, "security.protocol": "SASL_PLAINTEXT", "sasl.username": name}

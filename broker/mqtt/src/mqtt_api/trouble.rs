@@ -152,8 +152,7 @@ pub struct TroubledPage {
 /// The cluster's numbers of troubled devices, and the waves that need attention.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TroubleSummary {
-    /// One count for each of [`DeviceState::TROUBLES`]. The count of a later state is left out
-    /// while it is 0, because the command line of 0.5.0 cannot read that state.
+    /// One count for each state that counts as trouble.
     pub counts: Vec<TroubleCount>,
     pub waves: Vec<Wave>,
     /// The time for which all lost devices are known, because a node forgets its losses when it

@@ -7,7 +7,6 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Args;
-use hyper::StatusCode;
 use mainstem_admin_api::certificates::Checked;
 use mainstem_broker::security::USER_NAME_BYTES_MAX;
 use mainstem_env::Env;
@@ -104,13 +103,8 @@ fn openssl_verifies(der: &[u8]) -> bool {
 /// Asks the node whether the certificate would log in, and returns the node's warnings.
 fn check(client: &Client, name: &str, der: &[u8]) -> Result<Vec<String>, CommandError> {
     let query = json!({ "name": name, "der": STANDARD.encode(der) });
-    match client.query::<Checked>("/api/v1/certificates/check", &query) {
-        Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => Ok(vec![
-            "the node runs an older release, and has not checked that the certificate can log in"
-                .to_owned(),
-        ]),
-        checked => Ok(checked?.warnings),
-    }
+    let checked: Checked = client.query("/api/v1/certificates/check", &query)?;
+    Ok(checked.warnings)
 }
 
 // === impl IssueArguments ===

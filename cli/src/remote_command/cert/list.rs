@@ -3,7 +3,6 @@
 use std::{path::Path, process::ExitCode};
 
 use clap::Args;
-use hyper::StatusCode;
 use mainstem_admin_api::certificates::{AtNode, Certificates, RevokedName};
 use mainstem_env::Env;
 use mainstem_net::{CertificateSummary, RejectedCertificate};
@@ -46,12 +45,8 @@ fn fetch(client: &Client, name: Option<&str>, limit: u32) -> Result<Certificates
     client.query("/api/v1/certificates", &query)
 }
 
-/// Fetches the revoked names. Returns `None` if the node's release cannot list them.
-pub(crate) fn revoked_names(client: &Client) -> Result<Option<Vec<RevokedName>>, CommandError> {
-    match client.get("/api/v1/certificates/revoked") {
-        Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => Ok(None),
-        names => names.map(Some),
-    }
+pub(crate) fn revoked_names(client: &Client) -> Result<Vec<RevokedName>, CommandError> {
+    client.get("/api/v1/certificates/revoked")
 }
 
 fn pairs(name_key: &str, summary: &CertificateSummary) -> String {
@@ -76,8 +71,8 @@ pub(crate) fn rejected_line(report: &AtNode<RejectedCertificate>) -> String {
     )
 }
 
-/// Warns of the last rejected certificate that claims `name`. This is only a hint, so errors, such
-/// as that of an older node, are ignored.
+/// Warns of the last rejected certificate that claims `name`. This is only a hint, so errors are
+/// ignored.
 pub(crate) fn warn_of_rejection(client: &Client, name: &str) {
     let found = fetch(client, Some(name), 1).unwrap_or_default();
     if let Some(report) = found.rejected.first() {
@@ -138,10 +133,7 @@ impl ListArguments {
     }
 
     fn list_revoked(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-        let Some(mut names) = revoked_names(&Client::new(options)?)? else {
-            let reason = "the node runs an older release, which cannot list the revoked names";
-            return Err(CommandError::rejected(reason));
-        };
+        let mut names = revoked_names(&Client::new(options)?)?;
         if let Some(wanted) = &self.name {
             names.retain(|revoked| revoked.name == *wanted);
         }

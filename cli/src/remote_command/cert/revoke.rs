@@ -27,8 +27,8 @@ pub(super) fn run(
     let name = arguments.name.clone();
     spelling::check_user(&name)?;
     let client = Client::new(options)?;
-    let answer = client.post("/certificates/revoke", &RevokeCertificates { name });
-    let revoked: CertificatesRevoked = answer.map_err(explain_old_node)?;
+    let revoked: CertificatesRevoked =
+        client.post("/api/v1/certificates/revoke", &RevokeCertificates { name })?;
     for warning in &revoked.warnings {
         output::warn(warning);
     }
@@ -43,28 +43,18 @@ pub(super) fn run(
 /// the certificate had to be recorded.
 pub(super) fn record(client: &Client, der: &[u8]) -> Result<bool, CommandError> {
     let certificate = STANDARD.encode(der);
-    match client.post("/certificates/record", &RecordCertificate { certificate }) {
+    match client.post(
+        "/api/v1/certificates/record",
+        &RecordCertificate { certificate },
+    ) {
         Ok(CertificateRecorded { recorded, warnings }) => {
             for warning in &warnings {
                 output::warn(warning);
             }
             Ok(recorded)
         }
-        Err(error) => match error.status() {
-            // A node of an older release, or one without security, rejects no name.
-            Some(StatusCode::NOT_FOUND | StatusCode::CONFLICT) => Ok(false),
-            _ => Err(error),
-        },
+        // A node without security rejects no name.
+        Err(error) if error.status() == Some(StatusCode::CONFLICT) => Ok(false),
+        Err(error) => Err(error),
     }
-}
-
-fn explain_old_node(mut error: CommandError) -> CommandError {
-    if let CommandError::Rejected { reason, status, .. } = &mut error
-        && *status == Some(StatusCode::NOT_FOUND)
-    {
-        *reason = "this node's release cannot revoke certificates; until every node is upgraded, \
-                   use `mainstem ban add user NAME`"
-            .to_owned();
-    }
-    error
 }

@@ -76,7 +76,7 @@ fn warn_of_drain(client: &Client, node: i32) -> Result<(), CommandError> {
 
 fn start(client: &Client, node: i32) -> Result<DrainStatus, CommandError> {
     let cancel = false;
-    client.post("/cluster/drain", &Drain { node, cancel })
+    client.post("/api/v1/cluster/drain", &Drain { node, cancel })
 }
 
 /// Polls until the drain ends. Fails if the drain is cancelled.
@@ -99,7 +99,7 @@ fn wait(client: &Client, mut status: DrainStatus) -> Result<DrainStatus, Command
 
         std::thread::sleep(POLL_PAUSE);
         let node = node.to_string();
-        status = client.query("/cluster/drain/status", &NodeQuery { node })?;
+        status = client.query("/api/v1/cluster/drain/status", &NodeQuery { node })?;
     }
 
     match status.state {
@@ -120,7 +120,7 @@ impl DrainArguments {
         }
 
         let status = match (cancel, self.no_wait) {
-            (true, _) => client.post("/cluster/drain", &Drain { node, cancel })?,
+            (true, _) => client.post("/api/v1/cluster/drain", &Drain { node, cancel })?,
             (false, true) => start(&client, node)?,
             (false, false) => wait(&client, start(&client, node)?)?,
         };
@@ -136,7 +136,7 @@ impl RemoveArguments {
             force: self.force,
             validate_only: true,
         };
-        let status: DrainStatus = client.post("/cluster/remove", &remove)?;
+        let status: DrainStatus = client.post("/api/v1/cluster/remove", &remove)?;
         let needs_drain = status.broker && !status.fenced;
         if needs_drain {
             warn_of_drain(&client, self.node)?;
@@ -158,6 +158,6 @@ impl RemoveArguments {
             wait(&client, start(&client, self.node)?)?;
         }
         remove.validate_only = false;
-        show(options, &client.post("/cluster/remove", &remove)?)
+        show(options, &client.post("/api/v1/cluster/remove", &remove)?)
     }
 }

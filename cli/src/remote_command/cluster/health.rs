@@ -3,7 +3,10 @@
 use std::{collections::HashSet, process::ExitCode};
 
 use clap::Args;
-use mainstem_admin_api::health::{Health, Verdict};
+use mainstem_admin_api::{
+    attention::Kind,
+    health::{Health, Verdict},
+};
 use mainstem_process::escape;
 
 use crate::remote_command::{CommandError, client::Client, options::ConnectionOptions, output};
@@ -15,24 +18,20 @@ pub(crate) struct HealthArguments {
     nodes: bool,
 }
 
-/// Whether `reason` is a node's report on a link or the backups. The text decides, because a node of
-/// 0.3.0 passes on such reports of upgraded nodes without their kind.
-fn concerns_link_or_backup(reason: &str) -> bool {
-    let Some(numbered) = reason.strip_prefix("Node ") else {
-        return false;
-    };
-    let fault = numbered.trim_start_matches(|next: char| next.is_ascii_digit());
-    fault.starts_with(": link ") || fault.starts_with(": backup: ")
-}
-
 /// Removes the findings that must not stall a rolling change.
 fn keep_faults_of_nodes(health: &mut Health) {
-    let advisories = health.attention.iter().filter(|finding| finding.advisory);
-    let advisories: HashSet<_> = advisories.map(|finding| finding.text.clone()).collect();
-    let is_kept = |text: &String| !concerns_link_or_backup(text) && !advisories.contains(text);
+    let ignored: HashSet<_> = health
+        .attention
+        .iter()
+        .filter(|finding| finding.advisory || matches!(finding.kind, Kind::Link | Kind::Backup))
+        .map(|finding| finding.text.clone())
+        .collect();
+
+    let is_kept = |text: &String| !ignored.contains(text);
     health.reasons.retain(is_kept);
     health.notes.retain(is_kept);
     health.attention.retain(|finding| is_kept(&finding.text));
+
     // The removed findings never impair a cluster, so any other reason upholds the verdict.
     if health.reasons.is_empty() {
         health.verdict = Verdict::Healthy;

@@ -81,8 +81,8 @@ pub(crate) enum ClusterAction {
 impl Action for ClusterAction {
     fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let path = match self {
-            Self::Status => "/cluster/status",
-            Self::Nodes => "/cluster/nodes",
+            Self::Status => "/api/v1/cluster/status",
+            Self::Nodes => "/api/v1/cluster/nodes",
             Self::Health(arguments) => return arguments.run(options),
             Self::Usage(arguments) => return arguments.run(options),
             Self::Transactions(page) => return transactions::run(page, options),

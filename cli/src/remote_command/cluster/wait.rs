@@ -45,9 +45,7 @@ struct ClusterStatus {
     fenced: Vec<i32>,
     draining: Vec<i32>,
     leaderless: u64,
-    under_replicated: u64,
-    /// `None` from nodes of release 0.2.0 and earlier.
-    under_replicated_here: Option<u64>,
+    under_replicated_here: u64,
 }
 
 /// Warns about the partitions whose only replica is on `node`, because stopping the node takes such
@@ -121,10 +119,9 @@ impl ClusterStatus {
                 found.push(format!("node {id} is {state}"));
             }
         }
-        let behind = self.under_replicated_here.unwrap_or(self.under_replicated);
         for (count, what) in [
             (self.leaderless, "leaderless"),
-            (behind, "under-replicated"),
+            (self.under_replicated_here, "under-replicated"),
         ] {
             if count > 0 {
                 found.push(format!("{what} partitions: {count}"));
@@ -158,7 +155,7 @@ impl WaitArguments {
         let mut shown = String::new();
 
         loop {
-            let answer = client.get::<ClusterStatus>("/cluster/status");
+            let answer = client.get::<ClusterStatus>("/api/v1/cluster/status");
             let now = env.now();
             match answer {
                 Ok(status) => {
@@ -202,7 +199,8 @@ mod tests {
 
     fn obstacles(changes: &Value) -> String {
         let mut status = json!({
-            "node_id": 1, "leader": 2, "fenced": [], "draining": [], "leaderless": 0, "under_replicated": 0,
+            "node_id": 1, "leader": 2, "fenced": [], "draining": [], "leaderless": 0,
+            "under_replicated_here": 0,
         });
         for (name, value) in changes.as_object().expect("an object") {
             status[name.as_str()] = value.clone();
@@ -223,10 +221,6 @@ mod tests {
             (
                 json!({ "under_replicated": 4, "under_replicated_here": 2 }),
                 "under-replicated partitions: 2",
-            ),
-            (
-                json!({ "under_replicated": 4 }),
-                "under-replicated partitions: 4",
             ),
         ] {
             assert_eq!(obstacles(&changes), expected);

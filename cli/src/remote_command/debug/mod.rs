@@ -123,8 +123,8 @@ fn write(
     has_acls: bool,
 ) -> Result<Manifest, CommandError> {
     let failed = |error: io::Error| CommandError::file(path, error);
-    let AskedNode { node_id } = client.get("/cluster/status")?;
-    let listed: Vec<ListedNode> = client.get("/cluster/nodes")?;
+    let AskedNode { node_id } = client.get("/api/v1/cluster/status")?;
+    let listed: Vec<ListedNode> = client.get("/api/v1/cluster/nodes")?;
     let others = listed
         .iter()
         .map(|entry| entry.node)
@@ -141,7 +141,7 @@ fn write(
     };
 
     if has_acls {
-        let acls: serde_json::Value = client.get("/acls")?;
+        let acls: serde_json::Value = client.get("/api/v1/acls")?;
         let text = escape::json(&serde_json::to_string_pretty(&acls)?) + "\n";
         archive
             .add(&format!("{ROOT}/acls.json"), text.as_bytes())

@@ -8,7 +8,7 @@ use mainstem_broker::mqtt_api::{Backlog, Counters, DeviceState, Diagnosis};
 use mainstem_process::escape;
 use serde_json::json;
 
-use super::sessions::session_lines;
+use super::{sessions::session_lines, shared};
 use crate::remote_command::{
     CommandError, acl, cert,
     client::Client,
@@ -19,14 +19,8 @@ use crate::remote_command::{
 
 pub(super) fn show(client_id: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
     let client = Client::new(options)?;
-    let look_up = |query| client.look_up::<Described>("/api/v1/mqtt/device", &query);
-    let described = match look_up(json!({ "client_id": client_id, "missing": "true" })) {
-        // An older node rejects the parameter.
-        Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => {
-            look_up(json!({ "client_id": client_id }))
-        }
-        described => described,
-    };
+    let query = json!({ "client_id": client_id, "missing": "true" });
+    let described = client.look_up::<Described>("/api/v1/mqtt/device", &query);
 
     // A device whose certificate is rejected never gets to name its client id.
     let is_absent = match &described {
@@ -176,7 +170,9 @@ fn lines(described: &Described) -> Vec<String> {
     }));
 
     lines.extend(device.backlog.iter().flat_map(backlog_lines));
-    lines.extend(super::shared::device_lines(&device.shared));
+    for subscription in &device.shared {
+        lines.push(format!("shared {}", shared::line(subscription)));
+    }
     lines.extend(described.rights.iter().flat_map(rights_lines));
     let of_login = device.login_rights.iter().flat_map(user_test::rights_lines);
     lines.extend(of_login.map(|line| format!("login {line}")));

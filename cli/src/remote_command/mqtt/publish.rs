@@ -108,7 +108,8 @@ impl PublishArguments {
             },
         };
 
-        let report: PublishReport = client.post("/mqtt/publish?recipients=true", &message)?;
+        let report: PublishReport =
+            client.post("/api/v1/mqtt/publish?recipients=true", &message)?;
         let code = output::show(
             options,
             &report,

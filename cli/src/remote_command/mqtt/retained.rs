@@ -6,7 +6,6 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use hyper::StatusCode;
 use mainstem_admin_api::mqtt::{
     payloads::WithDecoded,
     requests::{DeleteMatching, OfTopic},
@@ -142,7 +141,7 @@ fn show(topic: &str, is_raw: bool, options: &ConnectionOptions) -> Result<ExitCo
 
     let topic = topic.to_owned();
     let client = Client::new(options)?;
-    let message: Message = client.look_up("/mqtt/retained/show", &OfTopic { topic })?;
+    let message: Message = client.look_up("/api/v1/mqtt/retained/show", &OfTopic { topic })?;
     if !is_raw {
         return output::show(options, &message, message_lines);
     }
@@ -157,7 +156,7 @@ fn show(topic: &str, is_raw: bool, options: &ConnectionOptions) -> Result<ExitCo
 fn show_decoded(topic: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
     let query = json!({ "topic": topic, "decode": "true" });
     let mut found: WithDecoded<Message> =
-        Client::new(options)?.look_up("/mqtt/retained/show", &query)?;
+        Client::new(options)?.look_up("/api/v1/mqtt/retained/show", &query)?;
     if !options.json {
         decoding::mark_or_remove_guess(&mut found.decoded);
     }
@@ -186,7 +185,8 @@ fn delete(
 
     if confirmation.is_needed() {
         let read = || {
-            let found = confirm::figures(client.look_up::<Message>("/mqtt/retained/show", &body));
+            let found =
+                confirm::figures(client.look_up::<Message>("/api/v1/mqtt/retained/show", &body));
             found.map(|found| found.and_then(|message| message.payload.into_bytes()))
         };
         let payload = read()?;
@@ -206,7 +206,7 @@ fn delete(
         }
     }
 
-    let deleted: OfTopic = client.post("/mqtt/retained/delete", &body)?;
+    let deleted: OfTopic = client.post("/api/v1/mqtt/retained/delete", &body)?;
     output::show(options, &deleted, |deleted| {
         let topic = escape::value(&deleted.topic);
         vec![format!("deleted the retained message of {topic}")]
@@ -290,7 +290,7 @@ impl TopicSelection {
             if let Some(search) = &self.search {
                 query["search"] = json!(search);
             }
-            client.look_up("/mqtt/retained", &query)
+            client.look_up("/api/v1/mqtt/retained", &query)
         };
         self.page.list(options, fetch, line)
     }
@@ -313,13 +313,7 @@ impl RetainedArguments {
             } => show_decoded(topic, options),
             RetainedAction::Show {
                 topic, raw: false, ..
-            } if output::has_tables() && !options.json => match show_decoded(topic, options) {
-                // An older node cannot decode, and rejects the parameter.
-                Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => {
-                    show(topic, false, options)
-                }
-                shown => shown,
-            },
+            } if output::has_tables() && !options.json => show_decoded(topic, options),
             RetainedAction::Show { topic, raw, .. } => show(topic, *raw, options),
             RetainedAction::Delete {
                 topic,

@@ -97,7 +97,7 @@ impl Action for RouteAction {
                 };
                 warnings::show(&client, &PlannedChange::AddRoute(body.clone()))?;
 
-                let added: MqttRoute = client.post("/mqtt/routes/add", &body)?;
+                let added: MqttRoute = client.post("/api/v1/mqtt/routes/add", &body)?;
                 output::show(options, &added, |route| {
                     vec![format!("added {}", line(route))]
                 })
@@ -105,20 +105,21 @@ impl Action for RouteAction {
             Self::Remove { filter } => {
                 let filter = filter.clone();
                 let gone: MqttRoute =
-                    client.post("/mqtt/routes/remove", &RemoveRoute { filter })?;
+                    client.post("/api/v1/mqtt/routes/remove", &RemoveRoute { filter })?;
                 output::show(options, &gone, |route| {
                     vec![format!("removed {}", line(route))]
                 })
             }
             Self::List => {
-                let routes: Vec<MqttRoute> = client.get("/mqtt/routes")?;
+                let routes: Vec<MqttRoute> = client.get("/api/v1/mqtt/routes")?;
                 let note = "no routes; the first level of an MQTT topic names its Kafka topic";
                 output::note_if_empty(options, &routes, note);
                 output::show(options, &routes, |all| all.iter().map(line).collect())
             }
             Self::Test { topic } => {
                 let topic = topic.clone();
-                let tested: Tested = client.query("/mqtt/routes/test", &TestQuery { topic })?;
+                let tested: Tested =
+                    client.query("/api/v1/mqtt/routes/test", &TestQuery { topic })?;
                 output::show(options, &tested, lines)
             }
         }

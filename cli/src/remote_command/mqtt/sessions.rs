@@ -3,7 +3,6 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::{Args, Subcommand};
-use hyper::StatusCode;
 use mainstem_admin_api::mqtt::{
     device::Described,
     requests::{DevicesQuery, OfClient, SessionsQuery, SubscriptionsQuery},
@@ -106,12 +105,17 @@ pub(super) fn clients(
     options: &ConnectionOptions,
 ) -> Result<ExitCode, CommandError> {
     let client = selection.connect(options)?;
-    let fetch = |position| client.look_up("/mqtt/clients", &selection.query(position));
+    let fetch = |position| client.look_up("/api/v1/mqtt/clients", &selection.query(position));
     selection.page.list(options, fetch, client_line)
 }
 
 pub(super) fn kick(client_id: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-    end(client_id, options, "/mqtt/clients/kick", "disconnected")
+    end(
+        client_id,
+        options,
+        "/api/v1/mqtt/clients/kick",
+        "disconnected",
+    )
 }
 
 fn end(
@@ -306,7 +310,8 @@ impl SessionSelection {
         let client = self.clients.connect(options)?;
         // A script gets the counts only if it asks, because counting reads the log.
         if !self.waiting && self.address.is_none() && (options.json || !output::has_tables()) {
-            let fetch = |position| client.look_up("/mqtt/sessions", &self.clients.query(position));
+            let fetch =
+                |position| client.look_up("/api/v1/mqtt/sessions", &self.clients.query(position));
             return self.clients.page.list(options, fetch, session_line);
         }
 
@@ -338,13 +343,13 @@ impl SessionSelection {
     ) -> Result<Page<ListedDevice>, CommandError> {
         let sessions = self.clients.query(position);
         let devices = DevicesQuery {
-            prefix: sessions.prefix.clone(),
-            search: sessions.search.clone(),
-            user: sessions.user.clone(),
-            online: sessions.online.clone(),
+            prefix: sessions.prefix,
+            search: sessions.search,
+            user: sessions.user,
+            online: sessions.online,
             waiting: self.waiting.then(|| true.to_string()),
-            limit: sessions.limit.clone(),
-            cursor: sessions.cursor.clone(),
+            limit: sessions.limit,
+            cursor: sessions.cursor,
         };
 
         if let Some(address) = &self.address {
@@ -353,26 +358,7 @@ impl SessionSelection {
             return client.look_up("/api/v1/mqtt/devices", &query);
         }
 
-        let error = match client.look_up("/api/v1/mqtt/devices", &devices) {
-            Ok(page) => return Ok(page),
-            Err(error) => error,
-        };
-
-        let lacks_route = error.status() == Some(StatusCode::NOT_FOUND);
-        // A node without `/api/v1` is reported as unreachable.
-        let may_be_older = lacks_route || matches!(error, CommandError::Unreachable { .. });
-        if may_be_older && !self.waiting {
-            return client.look_up("/mqtt/sessions", &sessions);
-        }
-        if lacks_route {
-            let what = "this node does not count waiting messages; upgrade it to use --waiting";
-            return Err(CommandError::Rejected {
-                reason: what.to_owned(),
-                index: None,
-                status: None,
-            });
-        }
-        Err(error)
+        client.look_up("/api/v1/mqtt/devices", &devices)
     }
 }
 
@@ -389,7 +375,8 @@ impl SessionsArguments {
             SessionAction::Show { client_id } => {
                 let client_id = client_id.clone();
                 let query = OfClient { client_id };
-                let session = Client::new(options)?.look_up("/mqtt/sessions/show", &query)?;
+                let session =
+                    Client::new(options)?.look_up("/api/v1/mqtt/sessions/show", &query)?;
                 output::show(options, &session, session_lines)
             }
             SessionAction::Delete {
@@ -400,7 +387,7 @@ impl SessionsArguments {
                     confirm::ask(&deletion_loss(client_id, options)?)?;
                 }
                 let done = "deleted the session of";
-                end(client_id, options, "/mqtt/sessions/delete", done)
+                end(client_id, options, "/api/v1/mqtt/sessions/delete", done)
             }
         }
     }
@@ -426,7 +413,7 @@ impl SubscriptionsArguments {
                 limit,
                 cursor,
             };
-            client.look_up("/mqtt/subscriptions", &query)
+            client.look_up("/api/v1/mqtt/subscriptions", &query)
         };
         self.page.list(options, fetch, subscription_line)
     }

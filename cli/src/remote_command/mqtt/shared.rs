@@ -27,23 +27,3 @@ pub(super) fn line(shared: &SharedSubscription) -> String {
         number(shared.node),
     )
 }
-
-/// Returns a device's shared subscriptions for a terminal. The lines of a pipe are a released
-/// interface, so a pipe gets warnings on standard error instead.
-pub(super) fn device_lines(all: &[SharedSubscription]) -> Vec<String> {
-    if output::has_tables() {
-        return all
-            .iter()
-            .map(|shared| format!("shared {}", line(shared)))
-            .collect();
-    }
-    let may_wait =
-        |shared: &&SharedSubscription| shared.waiting.messages > 0 || !shared.waiting.complete;
-    for shared in all.iter().filter(may_wait) {
-        output::warn(&format!(
-            "the backlog omits a shared subscription: {}",
-            line(shared)
-        ));
-    }
-    Vec::new()
-}

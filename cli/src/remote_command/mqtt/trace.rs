@@ -137,7 +137,7 @@ where
 
 fn stop(client: &Client, id: String) {
     let stopping = in_background(client, |client| {
-        client.post::<OfTrace>("/mqtt/traces/stop", &OfTrace { id })
+        client.post::<OfTrace>("/api/v1/mqtt/traces/stop", &OfTrace { id })
     });
     let answer = client.block_on(async { Env::real().timeout(STOP_WAIT, stopping).await });
 
@@ -162,7 +162,7 @@ fn follow(
     };
 
     loop {
-        let TracePage { page, dropped } = client.look_up("/mqtt/traces/events", &query)?;
+        let TracePage { page, dropped } = client.look_up("/api/v1/mqtt/traces/events", &query)?;
         warn_of(page.unreachable, &mut unreachable);
         if dropped > 0 {
             let events = output::counted(dropped as usize, "event");
@@ -219,7 +219,7 @@ impl TraceArguments {
             client_id,
             seconds: Some(self.seconds),
         };
-        let trace: Trace = client.post("/mqtt/traces/start", &start)?;
+        let trace: Trace = client.post("/api/v1/mqtt/traces/start", &start)?;
         let mut interruptions = client
             .block_on(async { Interruptions::catch() })
             .map_err(CommandError::Runtime)?;

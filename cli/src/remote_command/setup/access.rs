@@ -188,7 +188,7 @@ impl<'a> Planner<'a> {
                 if !slips::in_roles(&item.roles).is_empty() {
                     body["verbatim"] = true.into();
                 }
-                self.request(Phase::Users, "/users/passwd", body);
+                self.request(Phase::Users, "/api/v1/users/passwd", body);
                 continue;
             }
 
@@ -203,7 +203,7 @@ impl<'a> Planner<'a> {
             if !slips::in_user(name, &item.roles).is_empty() {
                 body["verbatim"] = true.into();
             }
-            let request = self.request(Phase::Users, "/users/add", body);
+            let request = self.request(Phase::Users, "/api/v1/users/add", body);
             request.password_file.clone_from(&item.password_file);
         }
 
@@ -247,7 +247,11 @@ impl<'a> Planner<'a> {
                 )));
             }
 
-            self.request(Phase::PruneUsers, "/users/remove", json!({ "name": name }));
+            self.request(
+                Phase::PruneUsers,
+                "/api/v1/users/remove",
+                json!({ "name": name }),
+            );
             has_pruned = true;
         }
 
@@ -296,17 +300,27 @@ impl<'a> Planner<'a> {
             .filter(|acl| !file.acls.contains_key(*acl));
         let pruned = Vec::from_iter(unlisted.filter(|acl| self.prunes(Kind::Acls, acl)));
         for (phase, path, acls, permission) in [
-            (Phase::AddDenies, "/acls/add", &added, Permission::Deny),
-            (Phase::AddAllows, "/acls/add", &added, Permission::Allow),
+            (
+                Phase::AddDenies,
+                "/api/v1/acls/add",
+                &added,
+                Permission::Deny,
+            ),
+            (
+                Phase::AddAllows,
+                "/api/v1/acls/add",
+                &added,
+                Permission::Allow,
+            ),
             (
                 Phase::PruneAllows,
-                "/acls/remove",
+                "/api/v1/acls/remove",
                 &pruned,
                 Permission::Allow,
             ),
             (
                 Phase::PruneDenies,
-                "/acls/remove",
+                "/api/v1/acls/remove",
                 &pruned,
                 Permission::Deny,
             ),
@@ -318,7 +332,9 @@ impl<'a> Planner<'a> {
             }
 
             let mut body = serde_json::to_value(Rules { acls: rules })?;
-            if path == "/acls/add" && acls.flat_map(|acl| slips::in_acl(acl)).next().is_some() {
+            if path == "/api/v1/acls/add"
+                && acls.flat_map(|acl| slips::in_acl(acl)).next().is_some()
+            {
                 body["verbatim"] = true.into();
             }
             self.request(phase, path, body).subject = "the ACLs".to_owned();

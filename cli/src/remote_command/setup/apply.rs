@@ -58,10 +58,8 @@ fn warn_of_denies(client: &Client, plan: &mut Plan) -> Result<(), CommandError> 
 
     match try_out(client, request.path, request.body()?, &request.subject) {
         Ok(added) => plan.warnings.extend(warnings::of_denies(&added)),
-        // A node of an older release has no dry run for ACLs, and answers only once it adds them.
         Err(error) => plan.warnings.push(format!(
-            "failed to check in advance which Kafka topics the new Denies close; the node may run an \
-             older release ({error})"
+            "failed to check in advance which Kafka topics the new Denies close ({error})"
         )),
     }
     Ok(())

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hyper::StatusCode;
 use mainstem_admin_api::{
     api::{Ban, BanKind, EntityQuotas, Rule, User},
     mqtt::routes::MqttRoute,
@@ -40,13 +39,7 @@ pub(super) struct Cluster {
 impl Cluster {
     pub(super) fn fetch(client: &Client) -> Result<Self, CommandError> {
         // This call comes first, because it brings the node's other listings up to date.
-        let mut stored: StoredSetup = match client.post("/api/v1/setup/read", &json!({})) {
-            Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => {
-                let reason = "the node runs an older release, which has no export, diff or apply";
-                return Err(CommandError::rejected(reason));
-            }
-            stored => stored?,
-        };
+        let mut stored: StoredSetup = client.post("/api/v1/setup/read", &json!({}))?;
         if stored.nodes.is_empty() {
             return Err(client.unexpected("the set-up lists no node"));
         }
@@ -62,7 +55,7 @@ impl Cluster {
             ..Self::default()
         };
         let unexpected = |what: String| client.unexpected(&what);
-        for route in client.get::<Vec<MqttRoute>>("/mqtt/routes")? {
+        for route in client.get::<Vec<MqttRoute>>("/api/v1/mqtt/routes")? {
             if route.admits_producers {
                 cluster.imported_route = Some(route.filter.clone());
             }
@@ -74,7 +67,7 @@ impl Cluster {
                 from_now: route.from_now,
             });
         }
-        for EntityQuotas { entity, quotas } in client.get::<Vec<_>>("/quotas")? {
+        for EntityQuotas { entity, quotas } in client.get::<Vec<_>>("/api/v1/quotas")? {
             let entity = QuotaEntity::try_from(entity).map_err(unexpected)?;
             cluster.quotas.insert(entity, quotas);
         }
@@ -84,8 +77,8 @@ impl Cluster {
                 .into_iter()
                 .map(|user| (user.name.clone(), user))
                 .collect();
-            cluster.bans = client.get("/bans")?;
-            for mut rule in client.get::<Vec<Rule>>("/acls")? {
+            cluster.bans = client.get("/api/v1/bans")?;
+            for mut rule in client.get::<Vec<Rule>>("/api/v1/acls")? {
                 // A removal matches every spelling of an address, so they must count as one ACL.
                 respell_address(&mut rule.host);
                 cluster

@@ -355,18 +355,11 @@ fn with_safe_strings(toml: &str) -> String {
 /// Warns of the bans and the revocations, because a cluster that is built from the file lacks them.
 fn warn_of_omissions(client: &Client, cluster: &Cluster) -> Result<(), CommandError> {
     let revoked = cert::list::revoked_names(client)?;
-    if revoked.is_none() {
-        output::warn("the file leaves out any revocations, which this node's release cannot count");
-    }
 
     let mut omitted = Vec::new();
     for (count, noun, command) in [
         (cluster.bans.len(), "ban", "ban list"),
-        (
-            revoked.map_or(0, |names| names.len()),
-            "revocation",
-            "cert list --revoked",
-        ),
+        (revoked.len(), "revocation", "cert list --revoked"),
     ] {
         if count > 0 {
             omitted.push(format!(

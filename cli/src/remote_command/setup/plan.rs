@@ -343,14 +343,14 @@ impl Planner<'_> {
             let entity = Entity::from(entity);
             self.request(
                 Phase::Quotas,
-                "/quotas/set",
+                "/api/v1/quotas/set",
                 json!({ "entity": entity, "quotas": item }),
             );
             let keys = Vec::from_iter(old.keys().filter(|key| !item.contains_key(*key)));
             if !keys.is_empty() {
                 self.request(
                     Phase::Quotas,
-                    "/quotas/remove",
+                    "/api/v1/quotas/remove",
                     json!({ "entity": entity, "keys": keys }),
                 );
             }
@@ -360,7 +360,7 @@ impl Planner<'_> {
             if !file.quotas.contains_key(entity) && self.prunes(Kind::Quotas, entity) {
                 let keys = Vec::from_iter(limits.keys());
                 let body = json!({ "entity": Entity::from(entity), "keys": keys });
-                self.request(Phase::Quotas, "/quotas/remove", body);
+                self.request(Phase::Quotas, "/api/v1/quotas/remove", body);
             }
         }
 

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::remote_command::CommandError;
 
-const REMOVE_ROUTE: &str = "/mqtt/routes/remove";
+const REMOVE_ROUTE: &str = "/api/v1/mqtt/routes/remove";
 
 pub(super) struct Route {
     pub(super) pattern: RoutePattern,
@@ -173,7 +173,7 @@ impl Planner<'_> {
                 "partitions": route.partitions,
                 "from_now": route.from_now,
             });
-            self.request(Phase::Routes, "/mqtt/routes/add", body);
+            self.request(Phase::Routes, "/api/v1/mqtt/routes/add", body);
             moved.topics.extend(others);
             moved.topics.insert(route.topic.clone());
             list.insert(place(route, &list), route);

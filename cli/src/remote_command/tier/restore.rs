@@ -67,7 +67,7 @@ impl RestoreArguments {
             force: self.force,
             offset_gap: self.gap.offset_gap,
         };
-        let mut status: RestoreStatus = client.post("/tier/restore", &body)?;
+        let mut status: RestoreStatus = client.post("/api/v1/tier/restore", &body)?;
 
         let id = status.id.clone();
         let mut progress = ProgressLines::new();
@@ -77,7 +77,7 @@ impl RestoreArguments {
                 total => format!("{step}: {} of {total} partitions", status.done),
             });
             std::thread::sleep(POLL_PAUSE);
-            status = client.get("/tier/restore/status")?;
+            status = client.get("/api/v1/tier/restore/status")?;
             if status.id != id {
                 let reason = "another restore has started at this node: repeat this one";
                 return Err(CommandError::rejected(reason.to_owned()));

@@ -8,7 +8,7 @@ use mainstem_process::escape;
 use crate::remote_command::{CommandError, client::Client, options::ConnectionOptions, output};
 
 pub(super) fn run(options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-    let partitions: Vec<TierStatus> = Client::new(options)?.get("/tier/status")?;
+    let partitions: Vec<TierStatus> = Client::new(options)?.get("/api/v1/tier/status")?;
     output::note_if_empty(options, &partitions, "no tiered topics");
     output::show_lines(options, &partitions, line)
 }

@@ -334,15 +334,7 @@ impl ConsumeArguments {
         let path = "/api/v1/records";
         match (&self.decode, format) {
             (Some(encoding), _) => decoding::look_up(client, path, query, encoding),
-            (None, Format::Readable { .. }) => {
-                match decoding::look_up(client, path, query, "auto") {
-                    // An older node cannot decode, and rejects the parameter.
-                    Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => {
-                        client.look_up(path, query)
-                    }
-                    page => page,
-                }
-            }
+            (None, Format::Readable { .. }) => decoding::look_up(client, path, query, "auto"),
             (None, _) => client.look_up(path, query),
         }
     }

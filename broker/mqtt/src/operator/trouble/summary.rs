@@ -76,9 +76,7 @@ impl MqttAdmin {
                         count.complete,
                     ));
                 }
-                if count.devices > 0 || DeviceState::TROUBLES.contains(&state) {
-                    counts.push(count);
-                }
+                counts.push(count);
             }
 
             let unreachable = inquiry.unreachable;
