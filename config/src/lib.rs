@@ -16,6 +16,7 @@
 //!   place where the value was set.
 //! - Values parse as strictly as in Kafka's admin API. The layers also accept **other spellings**
 //!   (`64MiB`, `7d`, `:9092`; `spelling.rs`) and Kafka's own keys (`server_properties`).
+//! - Every crate reads the files that people save with [`decode_text`], or with [`password_of_file`].
 //!
 //! This crate must hold no run-time behaviour: nothing that listens, stores or decides. The only
 //! I/O is reading the file ([`load_file`]) and the environment ([`process_env`]), and the lookups
@@ -50,6 +51,7 @@ mod mqtt_listeners;
 mod network;
 mod node;
 mod origin;
+mod password;
 mod properties;
 mod readable;
 mod reference;
@@ -62,6 +64,7 @@ mod spelling;
 mod storage;
 mod suggest;
 mod table;
+mod text;
 mod tier;
 mod tls;
 mod topic;
@@ -90,6 +93,7 @@ pub use mqtt_listeners::{ListenerKey, MQTT_LISTENERS_PREFIX, MqttListener, MqttT
 pub use network::IpNetwork;
 pub use node::{Config, LogFormat, SchedulerKind};
 pub use origin::WebOrigin;
+pub use password::{PASSWORD_BYTES_MAX, PasswordFileError, password_of_file};
 pub use readable::{plain_value, readable_value};
 pub use reference::{reference_toml, toml_assignment};
 pub use schema::SchemaConfig;
@@ -98,8 +102,8 @@ pub use security::{ResponseMode, SaslMechanism, SecurityConfig};
 pub use source::{FILE_BYTES_MAX, FileSource, load_file};
 pub use spelling::expand_home;
 pub use storage::StorageConfig;
-pub use suggest::distance as edit_distance;
 pub use table::{BrokerKey, broker_key, broker_keys};
+pub use text::{NotText, decode_text};
 pub use tier::{S3Addressing, S3Credentials, TierConfig, TierUrl};
 pub use tls::{ClientAuth, ClusterTls, SecurityProtocol, TlsConfig, TlsProvider, UserFrom};
 pub use topic::{

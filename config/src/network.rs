@@ -2,6 +2,8 @@
 
 use std::{fmt, net::IpAddr};
 
+use ipnet::IpNet;
+
 use crate::value::{Allowed, Setting};
 
 /// The description of a value that is a list of networks.
@@ -10,10 +12,7 @@ pub(crate) const NETWORKS: Allowed =
 
 /// An IP network: the addresses that share a prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct IpNetwork {
-    address: IpAddr,
-    prefix_bits: u32,
-}
+pub struct IpNetwork(IpNet);
 
 // === impl IpNetwork ===
 
@@ -21,36 +20,29 @@ impl IpNetwork {
     /// Whether the network contains `address`. An IPv4-mapped IPv6 address counts as the IPv4
     /// address.
     pub fn contains(&self, address: IpAddr) -> bool {
-        let common_bits = match (self.address, address.to_canonical()) {
-            (IpAddr::V4(own), IpAddr::V4(other)) => {
-                (own.to_bits() ^ other.to_bits()).leading_zeros()
-            }
-            (IpAddr::V6(own), IpAddr::V6(other)) => {
-                (own.to_bits() ^ other.to_bits()).leading_zeros()
-            }
-            _ => return false,
-        };
-        common_bits >= self.prefix_bits
+        self.0.contains(&address.to_canonical())
     }
 
+    /// Parses a network, or an address as the network of only that address.
     fn parse(text: &str) -> Option<Self> {
-        let mut parts = text.trim().splitn(2, '/');
-        let address: IpAddr = parts.next()?.parse().ok()?;
-        let bits = if address.is_ipv4() { 32 } else { 128 };
-        let prefix_bits = parts
-            .next()
-            .map_or(Some(bits), |prefix| prefix.parse().ok())?;
+        let text = text.trim();
+        let network = if text.contains('/') {
+            text.parse::<IpNet>().ok()?
+        } else {
+            IpNet::from(text.parse::<IpAddr>().ok()?)
+        };
+
         // A network of IPv4-mapped addresses is rejected, because `contains` would never match.
-        (prefix_bits <= bits && address == address.to_canonical()).then_some(Self {
-            address,
-            prefix_bits,
-        })
+        if network.addr() != network.addr().to_canonical() {
+            return None;
+        }
+        Some(Self(network))
     }
 }
 
 impl fmt::Display for IpNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.prefix_bits)
+        write!(f, "{}", self.0)
     }
 }
 
@@ -78,6 +70,7 @@ mod tests {
             ("10.0.0.0/8", "10.255.0.1", true),
             ("10.0.0.0/8", "11.0.0.1", false),
             ("10.0.0.0/8", "::ffff:10.0.0.1", true),
+            ("10.1.2.3/8", "10.0.0.1", true),
             ("192.0.2.1", "192.0.2.1", true),
             ("192.0.2.1", "192.0.2.0", false),
             ("0.0.0.0/0", "203.0.113.9", true),
@@ -100,6 +93,7 @@ mod tests {
             "10.0.0.0/",
             "10.0.0.1,",
             "::ffff:10.0.0.1",
+            "::ffff:10.0.0.0/104",
         ] {
             assert_eq!(<Vec<IpNetwork>>::parse(text), None, "{text}");
         }

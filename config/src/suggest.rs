@@ -1,5 +1,7 @@
 //! Suggests a known key for a misspelt key.
 
+use strsim::levenshtein;
+
 use crate::table::broker_keys;
 
 /// The largest edit distance that counts as a typing mistake.
@@ -28,30 +30,11 @@ pub(crate) fn nearest(name: &str) -> Option<&'static str> {
     names().find(|key| key.ends_with(&tail)).or_else(|| {
         // Environment variables omit the `mainstem.` prefix, so the distance is also measured
         // without the prefix.
-        let short = |key: &str| distance(key.strip_prefix("mainstem.").unwrap_or(key), name);
+        let short = |key: &str| levenshtein(key.strip_prefix("mainstem.").unwrap_or(key), name);
         names()
-            .map(|key| (distance(key, name).min(short(key)), key))
+            .map(|key| (levenshtein(key, name).min(short(key)), key))
             .min()
             .filter(|(distance, _)| *distance <= SUGGESTION_DISTANCE_MAX.min(name.len() / 2))
             .map(|(_, key)| key)
     })
-}
-
-/// Returns the Levenshtein distance, counted in bytes.
-pub fn distance(a: &str, b: &str) -> usize {
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, left) in a.bytes().enumerate() {
-        let mut diagonal = i;
-        let mut last = i + 1;
-        for (cell, right) in row.iter_mut().skip(1).zip(b.bytes()) {
-            let changed = diagonal + usize::from(left != right);
-            diagonal = *cell;
-            last = changed.min(last + 1).min(diagonal + 1);
-            *cell = last;
-        }
-        if let Some(first) = row.first_mut() {
-            *first = i + 1;
-        }
-    }
-    row.last().copied().unwrap_or_default()
 }

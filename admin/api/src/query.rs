@@ -3,6 +3,7 @@
 use std::{fmt::Display, str::FromStr};
 
 use mainstem_broker::mqtt_api::{PAGE_ITEMS_DEFAULT, Paging};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::{
     Deserialize, Serialize,
     de::{DeserializeOwned, Error as _},
@@ -10,6 +11,13 @@ use serde::{
 use serde_json::{Map, Value};
 
 use super::{parse_errors, reply::Rejection};
+
+/// The characters that a value escapes: all but the unreserved ones of RFC 3986.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 
 /// The parameters of a listing with a search.
 #[derive(Deserialize)]
@@ -47,7 +55,7 @@ pub fn encode(parameters: &impl Serialize) -> Result<String, serde_json::Error> 
         .into_iter()
         .flatten()
         .filter_map(|(name, value)| {
-            let escaped: String = value.as_str()?.bytes().map(escape).collect();
+            let escaped = utf8_percent_encode(value.as_str()?, ESCAPED);
             Some(format!("{name}={escaped}"))
         });
     Ok(pairs.collect::<Vec<_>>().join("&"))
@@ -58,34 +66,15 @@ pub(super) fn decode<T: DeserializeOwned>(query: &str) -> Result<T, serde_json::
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let invalid = |what| serde_json::Error::custom(format!("`{name}` {what}"));
-        let value = unescape(value).ok_or_else(|| invalid("is not percent-encoded UTF-8"))?;
+        let spaced = value.replace('+', " ");
+        let value = percent_decode_str(&spaced)
+            .decode_utf8()
+            .map_err(|_| invalid("is not percent-encoded UTF-8"))?;
         if fields.insert(name.to_owned(), value.into()).is_some() {
             return Err(invalid("is given twice"));
         }
     }
     serde_json::from_value(Value::Object(fields))
-}
-
-fn escape(byte: u8) -> String {
-    if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-        char::from(byte).to_string()
-    } else {
-        format!("%{byte:02X}")
-    }
-}
-
-fn unescape(text: &str) -> Option<String> {
-    let mut bytes = text.bytes();
-    let mut plain = Vec::with_capacity(text.len());
-    while let Some(byte) = bytes.next() {
-        let mut digit = || char::from(bytes.next()?).to_digit(16);
-        plain.push(match byte {
-            b'%' => u8::try_from(digit()? * 16 + digit()?).ok()?,
-            b'+' => b' ',
-            other => other,
-        });
-    }
-    String::from_utf8(plain).ok()
 }
 
 #[cfg(test)]
@@ -104,8 +93,14 @@ mod tests {
     }
 
     #[test]
+    fn a_percent_sign_that_begins_no_escape_is_itself() {
+        let decoded: Value = decode("a=5%&b=%zz+%2B").expect("decoded");
+        assert_eq!(decoded, json!({ "a": "5%", "b": "%zz +" }));
+    }
+
+    #[test]
     fn malformed_queries_are_rejected() {
-        for query in ["a=%", "a=%4", "a=%zz", "a=%ff", "a=1&a=2"] {
+        for query in ["a=%ff", "a=%c3", "a=1&a=2"] {
             assert!(decode::<Value>(query).is_err(), "{query}");
         }
     }

@@ -65,9 +65,9 @@ pub use self::{
     quotas::{Meter, Quotas, Rate, TooManyConnections},
     revocations::{CertifiedName, Revocations, is_certificate_revoked},
     users::{
-        ImportedUser, NewPassword, PASSWORD_BYTES_MAX, PasswordId, PlannedUser, Provisioned,
-        Revision, Roles, ScramChange, ScramMechanism, USER_NAME_BYTES_MAX, USERS_TOPIC, UserInfo,
-        Users, generate_password,
+        ImportedUser, NewPassword, PasswordId, PlannedUser, Provisioned, Revision, Roles,
+        ScramChange, ScramMechanism, USER_NAME_BYTES_MAX, USERS_TOPIC, UserInfo, Users,
+        generate_password,
     },
 };
 

@@ -184,8 +184,8 @@ impl MosquittoData {
         let file = read(path)?;
         for line in parse_passwords(&file).map_err(at(path))? {
             let user = DynamicUser {
-                name: line.name.to_owned(),
-                hash: Some(line.hash.to_owned()),
+                name: line.name,
+                hash: Some(line.hash),
                 roles: Vec::new(),
             };
             self.users.insert(user.name.clone(), user);

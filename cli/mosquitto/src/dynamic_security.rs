@@ -11,10 +11,11 @@ use mainstem_broker::{
     Principal,
     security::{Acl, Authorizer, ImportedUser, Operation, Permission},
 };
+use mainstem_config::decode_text;
 use serde::Deserialize;
 
 use super::{
-    BadLines, LineNote, UTF8_BOM,
+    BadLines, LineNote,
     acls::{PLACEHOLDERS, filter_rule, may_overlap, shared_groups_rule},
     dynamic_keys,
     wildcards::{self, COPY_PREFIX},
@@ -138,15 +139,15 @@ pub fn parse_dynamic_security(
     file: &[u8],
     version: Option<Version>,
 ) -> Result<DynamicSecurity, BadLines> {
-    let text = file.strip_prefix(UTF8_BOM).unwrap_or(file);
+    let text = decode_text(file)?;
     let damaged = |error: serde_json::Error| {
         // The parser's own message may quote a hash.
         let text = format!("damaged or unexpected JSON at column {}", error.column());
         let line = error.line().max(1);
         BadLines(vec![LineNote { line, text }])
     };
-    let mut file: File = serde_json::from_slice(text).map_err(damaged)?;
-    let tree: serde_json::Value = serde_json::from_slice(text).map_err(damaged)?;
+    let mut file: File = serde_json::from_str(&text).map_err(damaged)?;
+    let tree: serde_json::Value = serde_json::from_str(&text).map_err(damaged)?;
 
     let mut left_out = BTreeSet::new();
     dynamic_keys::check(&tree, "", &mut left_out)

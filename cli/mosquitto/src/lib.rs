@@ -3,7 +3,7 @@
 //!
 //! Each line is interpreted as Mosquitto 2 does. A line is an error if Mainstem would grant more or
 //! different rights, or if Mosquitto would skip the line silently. The parsers accept what editors
-//! add: a UTF-8 byte order mark, CRLF, indentation, trailing blanks, and comments in any encoding.
+//! add: a byte order mark, CRLF, indentation and trailing blanks.
 //!
 //! No error quotes a password or a hash.
 
@@ -19,6 +19,8 @@ mod wildcards;
 
 use std::fmt;
 
+use mainstem_config::{NotText, decode_text};
+
 pub use self::{
     acls::{AclFile, parse_acls},
     conf::{ConfLine, parse_conf},
@@ -31,7 +33,6 @@ pub use self::{
 
 /// The number of bad lines after which a parser stops.
 pub const BAD_LINES_MAX: usize = 20;
-const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// An error or a warning about one line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,21 +48,13 @@ pub struct LineNote {
 pub struct BadLines(pub Vec<LineNote>);
 
 /// Calls `parse` with the number and the trimmed text of each line that is not blank or a comment.
-fn for_each_line<'a>(
-    file: &'a [u8],
-    mut parse: impl FnMut(usize, &'a str) -> Result<(), String>,
+fn for_each_line(
+    file: &[u8],
+    mut parse: impl FnMut(usize, &str) -> Result<(), String>,
 ) -> Result<(), BadLines> {
-    if matches!(
-        file,
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..]
-    ) {
-        let text = "the file is UTF-16 or binary: save it as UTF-8".to_owned();
-        return Err(BadLines(vec![LineNote { line: 1, text }]));
-    }
-    let file = file.strip_prefix(UTF8_BOM).unwrap_or(file);
-    let lines = (1..).zip(file.split(|byte| *byte == b'\n'));
-    let errors = lines.filter_map(|(line, bytes)| {
-        let parsed = content(bytes).and_then(|text| text.map_or(Ok(()), |text| parse(line, text)));
+    let file = decode_text(file)?;
+    let errors = (1..).zip(file.lines()).filter_map(|(line, text)| {
+        let parsed = content(text).and_then(|text| text.map_or(Ok(()), |text| parse(line, text)));
         parsed.err().map(|text| LineNote { line, text })
     });
     let errors: Vec<_> = errors.take(BAD_LINES_MAX).collect();
@@ -73,21 +66,20 @@ fn for_each_line<'a>(
 }
 
 /// Returns the trimmed text of a line, or `None` for a blank line or a comment.
-fn content(line: &[u8]) -> Result<Option<&str>, String> {
+fn content(line: &str) -> Result<Option<&str>, String> {
     let line = line.trim_ascii();
     // This check precedes the check for comments: if lines end in CR, one comment would hide the
     // rest of the file.
-    if line.contains(&b'\r') {
+    if line.contains('\r') {
         return Err("carriage return inside the line: end lines with LF or CRLF".to_owned());
     }
-    if matches!(line, [] | [b'#', ..]) {
+    if line.is_empty() || line.starts_with('#') {
         return Ok(None);
     }
-    let text = std::str::from_utf8(line).map_err(|_| "the line is not UTF-8")?;
-    if text.contains(|c: char| c == '\u{feff}' || (c.is_control() && c != '\t')) {
+    if line.contains(|c: char| c == '\u{feff}' || (c.is_control() && c != '\t')) {
         return Err("the line has a control character or a byte order mark".to_owned());
     }
-    Ok(Some(text))
+    Ok(Some(line))
 }
 
 // === impl LineNote ===
@@ -99,6 +91,13 @@ impl fmt::Display for LineNote {
 }
 
 // === impl BadLines ===
+
+impl From<NotText> for BadLines {
+    fn from(NotText { line }: NotText) -> Self {
+        let text = NotText::REASON.to_owned();
+        Self(vec![LineNote { line, text }])
+    }
+}
 
 impl fmt::Display for BadLines {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -7,13 +7,12 @@ use mainstem_broker::security::ImportedUser;
 use super::{BadLines, for_each_line};
 
 /// A user in a password file. Must not implement `Debug`.
-#[derive(Clone, Copy)]
-pub struct PasswordLine<'a> {
+pub struct PasswordLine {
     /// The line number, counted from 1.
     pub line: usize,
-    pub name: &'a str,
+    pub name: String,
     /// The password hash.
-    pub hash: &'a str,
+    pub hash: String,
 }
 
 /// Parses a password file into users, in file order and without duplicates.
@@ -21,26 +20,29 @@ pub struct PasswordLine<'a> {
 /// # Errors
 /// A line is not a legal name with a well-formed hash, or gives a user a second hash. Versions of
 /// Mosquitto disagree on which of two hashes applies.
-pub fn parse_passwords(file: &[u8]) -> Result<Vec<PasswordLine<'_>>, BadLines> {
-    let mut users = Vec::new();
-    let mut seen: HashMap<&str, (usize, &str)> = HashMap::new();
+pub fn parse_passwords(file: &[u8]) -> Result<Vec<PasswordLine>, BadLines> {
+    let mut users: Vec<PasswordLine> = Vec::new();
+    let mut indexes: HashMap<String, usize> = HashMap::new();
     for_each_line(file, |line, text| {
-        let (name, hash) = name_and_hash(text)?;
-        let (first_line, first_hash) = *seen.entry(name).or_insert((line, hash));
-        if first_hash != hash {
-            return Err(format!(
-                "the user has another password on line {first_line}: remove one of the two"
-            ));
-        }
-        if first_line == line {
+        let ImportedUser { name, hash } = user_of(text)?;
+        let Some(first) = indexes.get(&name).map(|index| &users[*index]) else {
+            indexes.insert(name.clone(), users.len());
             users.push(PasswordLine { line, name, hash });
+            return Ok(());
+        };
+
+        if first.hash != hash {
+            return Err(format!(
+                "the user has another password on line {}: remove one of the two",
+                first.line
+            ));
         }
         Ok(())
     })?;
     Ok(users)
 }
 
-fn name_and_hash(text: &str) -> Result<(&str, &str), String> {
+fn user_of(text: &str) -> Result<ImportedUser, String> {
     let (name, hash) = text.split_once(':').ok_or("expected NAME:HASH")?;
     let name = name.trim_ascii();
     let hash = hash.trim_ascii();
@@ -56,5 +58,5 @@ fn name_and_hash(text: &str) -> Result<(&str, &str), String> {
         hash: hash.to_owned(),
     };
     user.check()?;
-    Ok((name, hash))
+    Ok(user)
 }

@@ -5,9 +5,8 @@ const PBKDF2: &str = "$7$101$u5uAdgxWWWqBspX3$MUrP9r+dKnsCfe8I5I8boV6k2RJ4OOj1ZQ
 const SHA512: &str = "$6$iyjQakUZY688k7sw$c8+iswunzu5UaGC9Ck/JNl3rCv7kTm5uBO0qxCdA+KpMZMWalhRObXo4jb+aEHUlJaCkdKPXpZGDRAISQxqOxw==";
 const SHARED_GROUPS: &str = "allow User:* read on prefixed group mqtt: from host *";
 
-fn users(file: &str) -> Vec<(usize, &str, &str)> {
-    let users = parse_passwords(file.as_bytes()).expect("a good file");
-    users.iter().map(|it| (it.line, it.name, it.hash)).collect()
+fn users(file: impl AsRef<[u8]>) -> Vec<PasswordLine> {
+    parse_passwords(file.as_ref()).expect("a good file")
 }
 
 fn bad_users(file: impl AsRef<[u8]>) -> String {
@@ -47,8 +46,10 @@ fn password_file_is_read_as_editors_save_it() {
         (5, "hall 2", SHA512),
         (7, "zoë", SHA512),
     ];
-    assert_eq!(users(&file), expected);
-    assert_eq!(users("# nobody\n"), []);
+    let found = users(&file);
+    let found = Vec::from_iter(found.iter().map(|it| (it.line, &*it.name, &*it.hash)));
+    assert_eq!(found, expected);
+    assert!(users("# nobody\n").is_empty());
 }
 
 #[test]
@@ -67,7 +68,7 @@ fn bad_password_lines_are_named_without_their_secret() {
         (format!("ANONYMOUS:{PBKDF2}"), ""),
         (format!("alice:{SHA512}"), "another password on line 1"),
         (format!("\u{feff}bob:{PBKDF2}"), "byte order mark"),
-        (format!("b\0ob:{PBKDF2}"), "control character"),
+        (format!("b\x01ob:{PBKDF2}"), "control character"),
     ] {
         let error = bad_users(format!("alice:{PBKDF2}\n{line}\n"));
         assert!(error.starts_with("line 2: "), "{line}: {error}");
@@ -79,17 +80,20 @@ fn bad_password_lines_are_named_without_their_secret() {
 }
 
 #[test]
-fn other_encodings_are_named() {
-    let text = format!("alice:{PBKDF2}\n");
-    for bom in ["\u{feff}", ""] {
-        for to_bytes in [u16::to_le_bytes, u16::to_be_bytes] {
-            let units = bom.encode_utf16().chain(text.encode_utf16());
-            let error = bad_users(units.flat_map(to_bytes).collect::<Vec<_>>());
-            assert!(error.contains("UTF-16"), "{error}");
-        }
+fn a_byte_order_mark_is_followed_and_no_encoding_is_guessed() {
+    let text = format!("\u{feff}zoë:{PBKDF2}\n");
+    for to_bytes in [u16::to_le_bytes, u16::to_be_bytes] {
+        let file = Vec::from_iter(text.encode_utf16().flat_map(to_bytes));
+        assert_eq!(users(&file)[0].name, "zoë");
+        let error = bad_users(&file[2..]);
+        assert!(error.contains("UTF-16"), "{error}");
     }
-    let latin_1 = [b"# K\xfcche\nzo\xeb:", PBKDF2.as_bytes()].concat();
-    assert_eq!(bad_users(latin_1), "line 2: the line is not UTF-8");
+
+    let error = bad_users([b"\nzo\xeb:", PBKDF2.as_bytes()].concat());
+    assert!(
+        error.starts_with("line 2: the file is not UTF-8"),
+        "{error}"
+    );
     assert!(bad_rules("# rules\rtopic a\r").contains("carriage return"));
 }
 

@@ -16,9 +16,9 @@ use mainstem_broker::backup::{
     Begin, Catalog, LINE_BYTES_MAX, Line, Lines, Newest, Page, PresenceEntries, RestoreFrom,
     Restored, Store, UserIds,
 };
-use mainstem_config::edit_distance;
 use mainstem_process::escape;
 use serde::Serialize;
+use strsim::levenshtein;
 use uuid::Uuid;
 
 use super::{
@@ -323,7 +323,7 @@ fn check_is_no_subcommand(path: &Path) -> Result<(), CommandError> {
         let is_synonym = SYNONYMS
             .into_iter()
             .any(|(typed, meant)| typed == name && meant == *word);
-        edit_distance(&name, word) <= 1 || is_scrambled || is_synonym
+        levenshtein(&name, word) <= 1 || is_scrambled || is_synonym
     };
     match ["list", "status", "verify"].into_iter().find(is_near) {
         Some(word) if !name.contains('/') => Err(CommandError::Usage(format!(

@@ -15,8 +15,9 @@ use std::collections::HashSet;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::{Args, ValueEnum};
-use mainstem_admin_api::user_import::decode_text;
+use data_encoding::HEXLOWER_PERMISSIVE;
 use mainstem_broker::security::ImportedUser;
+use mainstem_config::decode_text;
 use serde_json::{Map, Value};
 
 /// The length of a salt in EMQX 4.
@@ -82,14 +83,13 @@ type Entry = (String, Map<String, Value>);
 
 /// Parses an export into users, in file order. The error names the first invalid user.
 pub(super) fn parse(file: &[u8], scheme: &Scheme) -> Result<Vec<EmqxUser>, String> {
-    let text = decode_text(file).ok_or(
-        "the file is not UTF-8; expected EMQX's CSV or JSON, not the archive of `emqx ctl data export`",
-    )?;
-    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
+    let text = decode_text(file).map_err(|error| {
+        format!("{error}; expected EMQX's CSV or JSON, not the archive of `emqx ctl data export`")
+    })?;
     let entries = if text.trim_start().starts_with(['[', '{']) {
-        json_entries(text)?
+        json_entries(&text)?
     } else {
-        csv_entries(text)?
+        csv_entries(&text)?
     };
 
     let mut names = HashSet::new();
@@ -227,14 +227,6 @@ fn user_of(fields: &Map<String, Value>, scheme: &Scheme) -> Result<(ImportedUser
     Ok((user, is_superuser))
 }
 
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: &u8| u8::try_from(char::from(*byte).to_digit(16)?).ok();
-    let pairs = text.as_bytes().chunks(2);
-    pairs
-        .map(|pair| Some((digit(pair.first()?)? << 4) | digit(pair.get(1)?)?))
-        .collect()
-}
-
 // === impl HashArguments ===
 
 impl HashArguments {
@@ -277,7 +269,9 @@ impl Scheme {
                 Err("the hash is not one of bcrypt; check --algorithm".to_owned())
             };
         };
-        let hash = from_hex(hash).ok_or("the hash is not hexadecimal; check --algorithm")?;
+        let hash = HEXLOWER_PERMISSIVE
+            .decode(hash.as_bytes())
+            .map_err(|_| "the hash is not hexadecimal; check --algorithm")?;
         let salt = STANDARD.encode(if self.is_salted { salt } else { &[] });
         Ok(format!("{head}${salt}${}", STANDARD.encode(hash)))
     }

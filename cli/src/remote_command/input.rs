@@ -9,14 +9,13 @@ use std::{
 };
 
 use mainstem_broker::STORED_PACKET_BYTES_MAX;
+use mainstem_config::{PASSWORD_BYTES_MAX, password_of_file};
 use mainstem_process::escape;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 
 use super::CommandError;
 
-/// The maximum size of a password, which is the most that MQTT can carry.
-const PASSWORD_BYTES_MAX: usize = 65_535;
 /// The maximum size of a PEM file.
 const PEM_BYTES_MAX: u64 = 16 << 20;
 /// The maximum size of a file to import: about seven million users.
@@ -122,42 +121,13 @@ fn read_all(source: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads the first line, without a byte order mark or the line ending. Blanks are part of the
-/// password.
+/// Reads a password, and nothing after its line, because the source may stay open.
 fn first_line(source: impl BufRead) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
     // Reading twice the limit leaves room for the bytes that are stripped.
     let mut source = source.take(2 * PASSWORD_BYTES_MAX as u64);
     source.read_until(b'\n', &mut line)?;
 
-    let text = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&line);
-    let without_lf = text.strip_suffix(b"\n").unwrap_or(text);
-    let password = without_lf.strip_suffix(b"\r").unwrap_or(without_lf);
-
-    match password.len() {
-        0 => Err(io::Error::other("no password on the first line")),
-        _ if password.contains(&0) => Err(io::Error::other(
-            "the password has a zero byte; save it as UTF-8",
-        )),
-        1..=PASSWORD_BYTES_MAX => Ok(password.to_owned()),
-        _ => Err(io::Error::other(format!(
-            "the password is longer than {PASSWORD_BYTES_MAX} bytes"
-        ))),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn password_is_the_first_line_with_its_blanks() {
-        for text in [" a b ", " a b \n", " a b \r\nmore", "\u{feff} a b \n"] {
-            assert_eq!(first_line(text.as_bytes()).expect(text), b" a b ");
-        }
-        let long = "x".repeat(PASSWORD_BYTES_MAX + 1);
-        for bytes in [&b""[..], b"\r\nsecond", b"a\0b\0", long.as_bytes()] {
-            assert!(first_line(bytes).is_err());
-        }
-    }
+    let password = password_of_file(&line).map_err(io::Error::other)?;
+    Ok(password.to_vec())
 }

@@ -9,6 +9,8 @@
 
 use std::collections::BTreeSet;
 
+use unicode_width::UnicodeWidthChar as _;
+
 /// The number of blanks between two columns.
 const GAP: usize = 2;
 /// The width to which long values are cut to make room for further columns.
@@ -267,18 +269,9 @@ fn display_width(text: &str) -> usize {
     text.chars().map(character_width).sum()
 }
 
-/// Returns the number of terminal cells that `character` occupies. The count is correct for accents,
-/// East Asian scripts and most emoji.
+/// Returns the number of terminal cells that `character` occupies.
 fn character_width(character: char) -> usize {
-    match character {
-        '\u{300}'..='\u{36f}' | '\u{fe00}'..='\u{fe0f}' => 0,
-        '\u{2e80}'..='\u{a4cf}'
-        | '\u{ac00}'..='\u{d7a3}'
-        | '\u{ff01}'..='\u{ff60}'
-        | '\u{1f300}'..='\u{1faff}'
-        | '\u{20000}'..='\u{3fffd}' => 2,
-        _ => 1,
-    }
+    character.width().unwrap_or(1)
 }
 
 /// Splits at the blanks outside double quotes.
@@ -345,6 +338,13 @@ impl<'a> Row<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_width_counts_the_cells_of_a_terminal() {
+        for (text, cells) in [("e\u{301}", 1), ("温度", 4), ("ที่", 1), ("⚡", 2)] {
+            assert_eq!(display_width(text), cells, "{text}");
+        }
+    }
     use crate::remote_command::readable;
     use mainstem_process::escape;
 

@@ -259,8 +259,8 @@ fn import_emqx(
 
     let users = found.iter().enumerate().map(|(line, entry)| PasswordLine {
         line,
-        name: &entry.user.name,
-        hash: &entry.user.hash,
+        name: entry.user.name.clone(),
+        hash: entry.user.hash.clone(),
     });
     let code = import(
         options,
@@ -285,7 +285,7 @@ fn import(
     options: &ConnectionOptions,
     client: &Client,
     path: &Path,
-    users: &[PasswordLine<'_>],
+    users: &[PasswordLine],
     bad_line: impl Fn(usize, String) -> CommandError,
 ) -> Result<ExitCode, CommandError> {
     if users.is_empty() {
@@ -320,12 +320,12 @@ fn import(
 
 fn send(
     client: &Client,
-    batch: &[PasswordLine<'_>],
+    batch: &[PasswordLine],
     validate_only: bool,
 ) -> Result<UsersImported, CommandError> {
     let users = batch.iter().map(|user| HashedUser {
-        name: user.name.to_owned(),
-        hash: user.hash.to_owned(),
+        name: user.name.clone(),
+        hash: user.hash.clone(),
     });
     let body = ImportUsers {
         users: users.collect(),
@@ -337,7 +337,7 @@ fn send(
 /// Converts the rejection of one user to an error that names the user's line.
 fn with_line(
     error: CommandError,
-    batch: &[PasswordLine<'_>],
+    batch: &[PasswordLine],
     bad_line: &impl Fn(usize, String) -> CommandError,
 ) -> CommandError {
     if let CommandError::Rejected { reason, index, .. } = &error

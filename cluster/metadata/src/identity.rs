@@ -14,6 +14,7 @@
 
 use std::path::{Path, PathBuf};
 
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use mainstem_env::Env;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -33,8 +34,6 @@ pub const IDENTITY_FORMAT: u64 = 2;
 const IDENTITY_FORMAT_MIN: u64 = 1;
 /// The maximum size of an identity file.
 const IDENTITY_BYTES_MAX: usize = 64 * 1024;
-/// The base64url alphabet (RFC 4648, section 5), in which each digit holds 6 bits.
-const BASE64URL: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
 /// The cluster and the node that own a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -160,18 +159,7 @@ pub(crate) fn random_cluster_id(env: &Env) -> String {
     if bytes[0] >> 2 == 62 {
         bytes[0] &= 0x7f;
     }
-    base64url(&bytes)
-}
-
-fn base64url(bytes: &[u8; 16]) -> String {
-    let digit = |bits: u128| char::from(BASE64URL[(bits & 63) as usize]);
-    let value = u128::from_be_bytes(*bytes);
-    // 128 bits are 21 digits of 6 bits and one of 2 bits, filled up with zeros on the right.
-    let mut text: String = (0..21)
-        .map(|index| digit(value >> (122 - 6 * index)))
-        .collect();
-    text.push(digit(value << 4));
-    text
+    URL_SAFE_NO_PAD.encode(bytes)
 }
 
 fn load_or_create(env: &Env, dir: &Path, node_id: u64) -> Result<Identity, MetadataError> {
@@ -326,13 +314,6 @@ mod tests {
             .read(Path::new("/data/mainstem.json"), 1 << 16)
             .expect("read");
         String::from_utf8(bytes).expect("utf-8")
-    }
-
-    #[test]
-    fn base64url_is_rfc_4648() {
-        assert_eq!(base64url(&[0; 16]), "A".repeat(22));
-        assert_eq!(base64url(&[0xff; 16]), format!("{}w", "_".repeat(21)));
-        assert_eq!(base64url(b"0123456789abcdef"), "MDEyMzQ1Njc4OWFiY2RlZg");
     }
 
     #[tokio::test]

@@ -311,21 +311,24 @@ fn files_are_read_in_the_encodings_that_editors_write() {
         };
         load(sources).map(|config| config.data_dir)
     };
-    for mark in ["", "\u{feff}"] {
-        for end in ["\n", "\r\n", "\r"] {
-            let text = format!("{mark}# ü{end}data.dir = '/größe'{end}");
-            let little = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            let big = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-            for bytes in [little, big, text.into_bytes()] {
-                assert_eq!(read("m.toml", &bytes).expect("valid"), Path::new("/größe"));
-            }
+    for end in ["\n", "\r\n", "\r"] {
+        let plain = format!("# ü{end}data.dir = '/größe'{end}");
+        let marked = format!("\u{feff}{plain}");
+        let little = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in [little, big, marked.into_bytes(), plain.into_bytes()] {
+            assert_eq!(read("m.toml", &bytes).expect("valid"), Path::new("/größe"));
         }
     }
-    let latin = read("s.properties", b"log.dirs=/gr\xf6\xdfe");
-    assert_eq!(latin.expect("valid"), Path::new("/größe"));
-    assert!(read("m.toml", b"# gr\xf6\xdfe\nnode.id = 1").is_ok());
-    let error = read("m.toml", b"\ndata.dir = '/gr\xf6\xdfe'").expect_err("not guessed");
-    assert!(error.to_string().contains("line 2 is not UTF-8"), "{error}");
+
+    for (name, bytes) in [
+        ("s.properties", &b"\nlog.dirs=/gr\xf6\xdfe"[..]),
+        ("m.toml", b"\n# gr\xf6\xdfe\nnode.id = 1"),
+        ("m.toml", b"\ndata.dir = '/gr\xf6\xdfe'"),
+    ] {
+        let error = read(name, bytes).expect_err("not guessed").to_string();
+        assert!(error.contains("line 2: the file is not UTF-8"), "{error}");
+    }
 }
 
 proptest! {

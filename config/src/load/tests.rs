@@ -3,9 +3,7 @@ use std::{collections::BTreeSet, fs, net::SocketAddr};
 use proptest::prelude::*;
 
 use super::*;
-use crate::{
-    FILE_BYTES_MAX, broker_keys, env::env_name, load_file, suggest::distance, value::Allowed,
-};
+use crate::{FILE_BYTES_MAX, broker_keys, env::env_name, load_file, value::Allowed};
 
 pub(super) fn file(contents: &str) -> Sources {
     Sources {
@@ -473,19 +471,6 @@ fn every_hint_is_a_key() {
     assert_eq!(nearest("retention.ms"), Some("log.retention.ms"));
     assert_eq!(nearest("max.keepalive"), Some("mqtt.max.keepalive"));
     assert_eq!(nearest("zzzzzzzz"), None);
-}
-
-#[test]
-fn distance_counts_edits() {
-    let cases = [
-        ("", "", 0),
-        ("abc", "", 3),
-        ("kitten", "sitting", 3),
-        ("ab", "ba", 2),
-    ];
-    for (a, b, expected) in cases {
-        assert_eq!((distance(a, b), distance(b, a)), (expected, expected));
-    }
 }
 
 proptest! {

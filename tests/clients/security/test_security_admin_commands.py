@@ -229,7 +229,7 @@ def test_bad_password_file_changes_nothing(secured, tmp_path):
     for text, reason in [
         (f"{line}\nbob:hunter2\n", "line 2: the password is in clear text"),
         (f"{line}\n\nbob:{hashed[:-10]}\n", "line 3: "),
-        (f"{line}\n".encode("utf-16"), "UTF-16"),
+        (f"{line}\n".encode("utf-16-le"), "UTF-16"),
         (f"{many}{ADMIN}:{hashed}\n", "line 10002: admin is the bootstrap user"),
     ]:
         errors = imported(secured, "user", tmp_path / "passwords", text, FAILED).stderr

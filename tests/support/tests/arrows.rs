@@ -230,7 +230,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-http-client",
         ],
     ),
-    ("mainstem-mosquitto", &["mainstem-broker"]),
+    (
+        "mainstem-mosquitto",
+        &["mainstem-config", "mainstem-broker"],
+    ),
     (
         "mainstem-import",
         &[
@@ -375,7 +378,7 @@ const CONFINED: &[(&str, &[&str])] = &[
             "mainstem-fuzz",
         ],
     ),
-    ("tokio-tungstenite", &["mainstem-mqtt"]),
+    ("tungstenite", &["mainstem-mqtt"]),
     ("hmac", &["mainstem-peers"]),
     ("sha2", &["mainstem-peers"]),
     ("axum", &["mainstem-admin-api"]),

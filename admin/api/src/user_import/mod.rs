@@ -15,15 +15,12 @@ use mainstem_broker::{
     mqtt_api::Binary,
     security::{PlannedUser, Security, generate_password},
 };
-use mainstem_config::SecurityConfig;
+use mainstem_config::{SecurityConfig, decode_text};
 use mainstem_env::Random;
 use serde::{Deserialize, Serialize};
 
 use self::sheet::{Row, Sheet};
-pub use self::{
-    sheet::decode_text,
-    warnings::{naming, unmatched_names_and_roles},
-};
+pub use self::warnings::{naming, unmatched_names_and_roles};
 use super::{
     call::{Call, LIST_BODY_BYTES_MAX},
     reply::{Rejection, Reply, as_json},
@@ -135,8 +132,8 @@ fn text_of(file: Binary) -> Result<String, String> {
     if bytes.len() > FILE_BYTES_MAX {
         return Err(format!("the file is larger than {FILE_BYTES_MAX} bytes"));
     }
-    let text = decode_text(&bytes).filter(|text| !text.contains('\0'));
-    Ok(text.ok_or("the file is not text in UTF-8 or UTF-16: save it as CSV UTF-8")?)
+    let text = decode_text(&bytes).map_err(|error| error.to_string())?;
+    Ok(text.into_owned())
 }
 
 impl Planner<'_> {

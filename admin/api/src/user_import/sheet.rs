@@ -48,23 +48,6 @@ struct Header {
     roles: Vec<usize>,
 }
 
-/// Decodes a file in UTF-8, or in the UTF-16 that spreadsheets call Unicode text.
-pub fn decode_text(file: &[u8]) -> Option<String> {
-    let unit = match file {
-        [0xFF, 0xFE, ..] => u16::from_le_bytes,
-        [0xFE, 0xFF, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8(file.to_vec()).ok(),
-    };
-
-    let (pairs, rest) = file.as_chunks();
-    if !rest.is_empty() {
-        return None;
-    }
-
-    let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
-    String::from_utf16(&units).ok()
-}
-
 /// Returns the rows that are not empty, each with the line on which the row begins. A row that is
 /// too long is not read to its end, and is the last item.
 fn try_records(
@@ -135,11 +118,7 @@ impl Sheet {
             error: error.to_owned(),
         };
 
-        let text = text
-            .trim_start_matches('\u{feff}')
-            .replace("\r\n", "\n")
-            .replace('\r', "\n")
-            + "\n\n";
+        let text = text.replace("\r\n", "\n").replace('\r', "\n") + "\n\n";
         if let Some(index) = text.lines().position(|line| line.len() > ROW_BYTES_MAX) {
             let error = format!("the line is longer than {ROW_BYTES_MAX} bytes");
             return Err(bad_row(index + 1, &error));

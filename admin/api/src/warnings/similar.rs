@@ -1,7 +1,7 @@
 //! Finds the name that a mistyped one was meant to be.
 
-use mainstem_config::edit_distance;
 use mainstem_process::escape;
+use strsim::levenshtein;
 
 /// The longest name that gets a suggestion. The cost of the edit distance is quadratic.
 const NAME_BYTES_MAX: usize = 256;
@@ -24,7 +24,7 @@ pub fn nearest<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
     let others = names.iter().map(String::as_str);
     others
         .filter(|other| *other != name && other.len().abs_diff(name.len()) <= distance_max)
-        .map(|other| (edit_distance(&other.to_lowercase(), &typed), other))
+        .map(|other| (levenshtein(&other.to_lowercase(), &typed), other))
         .min()
         .filter(|(distance, _)| *distance <= distance_max)
         .map(|(_, other)| other)

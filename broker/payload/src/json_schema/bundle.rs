@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value};
 
 use super::references::References;
@@ -13,6 +14,14 @@ use crate::{
     json_file::{self, Fault, fault},
     limits::NAME_BYTES_MAX,
 };
+
+/// The characters that are percent-encoded in a part of a pointer.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'$')
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~');
 
 /// Copies the files with their references rewritten.
 #[derive(Default)]
@@ -24,13 +33,8 @@ struct Bundler<'a> {
 
 /// Escapes a key as a part of a JSON pointer in a URI.
 fn escape(key: &str) -> String {
-    let escape_byte = |byte: u8| match byte {
-        b'~' => "~0".to_owned(),
-        b'/' => "~1".to_owned(),
-        _ if byte.is_ascii_alphanumeric() || b"$-_.".contains(&byte) => char::from(byte).into(),
-        _ => format!("%{byte:02X}"),
-    };
-    key.bytes().map(escape_byte).collect()
+    let part = key.replace('~', "~0").replace('/', "~1");
+    utf8_percent_encode(&part, ESCAPED).to_string()
 }
 
 pub(crate) fn bundle(source: &Source) -> Result<String, SchemaError> {

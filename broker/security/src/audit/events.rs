@@ -6,6 +6,7 @@ use std::{
     net::IpAddr,
 };
 
+use chrono::{DateTime, SecondsFormat};
 use mainstem_broker_core::{Caller, Protocol};
 use serde::Serialize;
 
@@ -151,27 +152,13 @@ fn push_ascii(text: &mut String, json: &str) {
     }
 }
 
-/// Formats a wall time in UTC, as `2026-01-31T12:00:00.000Z`.
+/// Formats a wall time in UTC, as `2026-01-31T12:00:00.000Z`. A time beyond the calendar's 262,000
+/// years, which a record can have, stays a number.
 pub fn rfc3339(wall_ms: i64) -> String {
-    let days = wall_ms.div_euclid(86_400_000);
-    let ms = wall_ms.rem_euclid(86_400_000);
-    // The date is counted in eras of 400 years and in years that begin on 1 March, so leap days
-    // come last.
-    let days = days + 719_468;
-    let era = days.div_euclid(146_097);
-    let day_of_era = days.rem_euclid(146_097);
-    let leap_days = day_of_era / 1460 - day_of_era / 36_524 + day_of_era / 146_096;
-    let year = (day_of_era - leap_days) / 365;
-    let day_of_year = day_of_era - (365 * year + year / 4 - year / 100);
-    let month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month + 2) / 5 + 1;
-    let month = (month + 2) % 12 + 1;
-    let year = year + era * 400 + i64::from(month <= 2);
-    let hour = ms / 3_600_000;
-    let minute = ms / 60_000 % 60;
-    let second = ms / 1000 % 60;
-    let ms = ms % 1000;
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z")
+    match DateTime::from_timestamp_millis(wall_ms) {
+        Some(time) => time.to_rfc3339_opts(SecondsFormat::Millis, true),
+        None => wall_ms.to_string(),
+    }
 }
 
 #[cfg(test)]
@@ -234,5 +221,7 @@ mod tests {
         assert_eq!(rfc3339(951_868_799_999), "2000-02-29T23:59:59.999Z");
         assert_eq!(rfc3339(4_107_542_400_000), "2100-03-01T00:00:00.000Z");
         assert_eq!(rfc3339(1_798_761_599_000), "2026-12-31T23:59:59.000Z");
+        assert_eq!(rfc3339(-1), "1969-12-31T23:59:59.999Z");
+        assert_eq!(rfc3339(i64::MAX), "9223372036854775807");
     }
 }

@@ -5,14 +5,11 @@
 
 use std::path::Path;
 
-use mainstem_config::{Secret, SecurityConfig};
+use mainstem_config::{Secret, SecurityConfig, decode_text};
 use mainstem_env::Env;
 use ring::{digest, hmac};
 
-use super::{
-    Authenticator,
-    secrets::{read_file, without_bom},
-};
+use super::{Authenticator, secrets::read_file};
 use crate::users::credential::tag;
 
 /// The fingerprints of the login service's files, as they were at the start.
@@ -34,15 +31,13 @@ pub fn comparison_tag(secret: &Secret, cluster_id: &str, name: &str, value: &[u8
 /// that cannot be read, which the login service's client then reports.
 async fn of_lines(env: &Env, path: Option<&Path>) -> Option<Vec<u8>> {
     let file = read_file(env, path?).await.ok()?;
-    let mut lines: Vec<_> = without_bom(&file)
-        .split(|byte| *byte == b'\n')
-        .map(<[u8]>::trim_ascii)
-        .collect();
-    lines.retain(|line| !line.is_empty() && !line.starts_with(b"#"));
+    let text = decode_text(&file).ok()?;
+    let mut lines: Vec<_> = text.lines().map(str::trim_ascii).collect();
+    lines.retain(|line| !line.is_empty() && !line.starts_with('#'));
     lines.sort_unstable();
     let mut context = digest::Context::new(&digest::SHA256);
     for line in lines {
-        context.update(line);
+        context.update(line.as_bytes());
         context.update(b"\n");
     }
     Some(context.finish().as_ref().to_vec())

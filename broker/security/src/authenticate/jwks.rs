@@ -6,13 +6,11 @@
 use std::ops::RangeInclusive;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_PAD_INDIFFERENT};
+use mainstem_config::{NotText, decode_text};
 use ring::signature::RsaPublicKeyComponents;
 use serde_json::Value;
 
-use super::{
-    secrets::without_bom,
-    signature::{Algorithm, P521_BYTES, PublicKey},
-};
+use super::signature::{Algorithm, P521_BYTES, PublicKey};
 
 /// The maximum number of usable keys in one set. A token without a `kid` may be tried against every
 /// key.
@@ -44,6 +42,8 @@ pub(super) struct Key {
 /// The reason why a document is not a key set.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum KeySetError {
+    #[error(transparent)]
+    Text(#[from] NotText),
     #[error("invalid JSON: {0}")]
     Json(#[from] serde_json::Error),
     #[error("expected an object with an array `keys`")]
@@ -81,7 +81,7 @@ pub(super) enum KeyError {
 impl KeySet {
     /// Parses a key set. The error quotes nothing from the document.
     pub(super) fn parse(document: &[u8]) -> Result<Self, KeySetError> {
-        let set: Value = serde_json::from_slice(without_bom(document))?;
+        let set: Value = serde_json::from_str(&decode_text(document)?)?;
         let listed = set["keys"].as_array().ok_or(KeySetError::NoKeysArray)?;
         let mut keys = Vec::new();
         let mut skipped = None;

@@ -13,6 +13,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use mainstem_broker_core::{Caller, Core, Principal, Protocol};
 use mainstem_broker_mapping::UserId;
+use mainstem_config::PASSWORD_BYTES_MAX;
 use mainstem_env::AdmissionClass;
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -20,7 +21,7 @@ use zeroize::Zeroizing;
 
 use super::{Authenticator, Failure, Login, service::Attempt};
 use crate::{
-    PASSWORD_BYTES_MAX, PasswordId, ScramMechanism,
+    PasswordId, ScramMechanism,
     users::{
         credential::{Credentials, ScramCredential, Tag, are_equal, stable_salt, tag},
         record::Record,

@@ -4,21 +4,18 @@
 use std::{io, path::Path};
 
 use mainstem_broker_core::core::SecurityError;
-use mainstem_config::{Config, SecurityConfig};
+use mainstem_config::{Config, PasswordFileError, SecurityConfig, password_of_file};
 use mainstem_env::Env;
 use ring::hmac;
 use zeroize::Zeroizing;
 
 use super::{HttpsGet, HttpsPost, fingerprints::ServiceFiles, tokens::Tokens};
-use crate::PASSWORD_BYTES_MAX;
 
 /// The maximum size of the password file and of a JWKS file.
 const FILE_BYTES_MAX: usize = 1 << 20;
 /// The minimum length of the JWT secret (RFC 7518, section 3.2). Anyone with a token could search
 /// for a shorter secret.
 const JWT_SECRET_BYTES_MIN: usize = 32;
-/// The byte order mark that some editors put at the start of a file.
-const BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// The reason why a file with a secret or with keys cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -29,12 +26,8 @@ pub(super) enum SecretError {
     ShuttingDown,
     #[error(transparent)]
     Read(#[from] io::Error),
-    #[error("the first line is empty")]
-    EmptyLine,
-    #[error("the first line is longer than {PASSWORD_BYTES_MAX} bytes")]
-    LongLine,
-    #[error("the first line contains a zero byte; save the file as UTF-8")]
-    ZeroByte,
+    #[error(transparent)]
+    Password(#[from] PasswordFileError),
     #[error("the secret must have at least {JWT_SECRET_BYTES_MIN} bytes")]
     ShortSecret,
 }
@@ -100,9 +93,7 @@ async fn bootstrap_password(
 ) -> Result<Zeroizing<Vec<u8>>, SecurityError> {
     let path = config.bootstrap_password_file.as_deref();
     let password = match path {
-        Some(path) => read_file(env, path)
-            .await
-            .and_then(|file| first_line(&file)),
+        Some(path) => read_password(env, path).await,
         None => Err(SecretError::NoBootstrapPassword),
     };
     password.map_err(|error| SecurityError::Unusable {
@@ -125,8 +116,7 @@ pub(super) async fn jwt_secret(
         location: path.display().to_string(),
         reason: error.to_string(),
     };
-    let file = read_file(env, path).await.map_err(unusable)?;
-    let secret = first_line(&file).map_err(unusable)?;
+    let secret = read_password(env, path).await.map_err(unusable)?;
     if secret.len() < JWT_SECRET_BYTES_MIN {
         return Err(unusable(SecretError::ShortSecret));
     }
@@ -143,38 +133,7 @@ pub(super) async fn read_file(env: &Env, path: &Path) -> Result<Zeroizing<Vec<u8
     Ok(Zeroizing::new(read?))
 }
 
-pub(super) fn without_bom(file: &[u8]) -> &[u8] {
-    file.strip_prefix(BOM).unwrap_or(file)
-}
-
-fn first_line(file: &[u8]) -> Result<Zeroizing<Vec<u8>>, SecretError> {
-    let mut lines = without_bom(file).split(|byte| *byte == b'\n');
-    let raw_line = lines.next().unwrap_or_default();
-    let line = raw_line.strip_suffix(b"\r").unwrap_or(raw_line);
-
-    if line.trim_ascii().is_empty() {
-        Err(SecretError::EmptyLine)
-    } else if line.len() > PASSWORD_BYTES_MAX {
-        Err(SecretError::LongLine)
-    } else if line.contains(&0) {
-        Err(SecretError::ZeroByte)
-    } else {
-        Ok(Zeroizing::new(line.to_vec()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_password_is_the_first_line_without_bom_and_line_end() {
-        for file in ["a b ", "a b \n", "a b \r\nsecond\r\n", "\u{feff}a b \r\n"] {
-            assert_eq!(*first_line(file.as_bytes()).expect(file), b"a b ");
-        }
-        let long = "x".repeat(PASSWORD_BYTES_MAX + 1);
-        for file in ["", "\nsecond", "\r\n", "\u{feff}", " \t\n", "a\0b\0", &long] {
-            assert!(first_line(file.as_bytes()).is_err(), "{file:?}");
-        }
-    }
+async fn read_password(env: &Env, path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
+    let file = read_file(env, path).await?;
+    Ok(Zeroizing::new(password_of_file(&file)?.to_vec()))
 }

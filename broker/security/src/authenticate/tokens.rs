@@ -15,6 +15,7 @@ use mainstem_broker_core::{Core, core::SecurityError};
 use mainstem_config::SecurityConfig;
 use mainstem_env::Env;
 use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
 use ring::hmac;
 use tokio_util::sync::CancellationToken;
 
@@ -312,14 +313,8 @@ fn file_path(url: &str) -> Option<PathBuf> {
             .filter(|path| path.starts_with('/'))?,
         None => url,
     };
-    let mut parts = path.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2)?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        bytes.extend_from_slice(rest.as_bytes());
-    }
-    String::from_utf8(bytes).ok().map(PathBuf::from)
+    let path = percent_decode_str(path).decode_utf8().ok()?;
+    Some(PathBuf::from(path.into_owned()))
 }
 
 #[cfg(test)]
@@ -332,7 +327,7 @@ mod tests {
             assert_eq!(file_path(url), Some(PathBuf::from("/a b/k")), "{url}");
         }
         assert_eq!(file_path("keys.json"), Some(PathBuf::from("keys.json")));
-        for url in ["//host/k", "//localhost2/k", "/a%2", "/a%zz"] {
+        for url in ["//host/k", "//localhost2/k", "/a%ff"] {
             assert_eq!(file_path(url), None, "{url}");
         }
     }

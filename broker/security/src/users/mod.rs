@@ -41,7 +41,7 @@ pub use self::{
     passwords::Revision,
     provision::{PlannedUser, Provisioned},
     removed::Roles,
-    validate::{PASSWORD_BYTES_MAX, USER_NAME_BYTES_MAX},
+    validate::USER_NAME_BYTES_MAX,
 };
 use self::{
     credential::{Tag, stable_salt},
@@ -74,7 +74,7 @@ pub struct UserInfo {
 pub enum NewPassword {
     /// A password from [`generate_password`].
     Generate,
-    /// The given password, of 1 to [`PASSWORD_BYTES_MAX`] bytes.
+    /// The given password, of 1 to [`mainstem_config::PASSWORD_BYTES_MAX`] bytes.
     Chosen(String),
     /// No password: the user logs in with a certificate or a token.
     None,

@@ -110,7 +110,7 @@ async fn losing_the_last_credential_revokes_but_a_user_without_one_keeps_its_id(
 #[tokio::test]
 async fn bad_names_roles_and_passwords_and_the_bootstrap_user_are_rejected() {
     let ((_core, _, users), caller) = (start().await, caller());
-    let long = "x".repeat(PASSWORD_BYTES_MAX + 1);
+    let long = "x".repeat(mainstem_config::PASSWORD_BYTES_MAX + 1);
     for (name, password, role) in [
         ("", "p", "r"),
         ("ANONYMOUS", "p", "r"),

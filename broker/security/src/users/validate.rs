@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use mainstem_broker_core::ErrorCode;
+use mainstem_config::PASSWORD_BYTES_MAX;
 use zeroize::Zeroizing;
 
 use super::{
@@ -14,8 +15,6 @@ use crate::AdminError;
 
 /// The maximum length of a user's name, which fits the subject of a certificate.
 pub const USER_NAME_BYTES_MAX: usize = 1024;
-/// The maximum length of a password, which is the most that MQTT carries.
-pub const PASSWORD_BYTES_MAX: usize = 65_535;
 /// The maximum number of roles of one user.
 const ROLES_MAX: usize = 256;
 const ROLE_BYTES_MAX: usize = 255;

@@ -66,10 +66,11 @@ fn user_name(text: &str) -> Result<String, String> {
 /// Reads the public key of a signing request in PEM or DER.
 fn requested_key(path: &Path) -> Result<SubjectPublicKeyInfo, CommandError> {
     let file = input::read(path, files::BYTES_MAX)?;
-    let bytes = file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&file);
-    let mut sections = Pem::iter_from_buffer(bytes).map_while(Result::ok);
+    // DER is not text, and has no sections.
+    let text = mainstem_config::decode_text(&file).unwrap_or_default();
+    let mut sections = Pem::iter_from_buffer(text.as_bytes()).map_while(Result::ok);
     let section = sections.find(|section| section.label.ends_with("REQUEST"));
-    let der = section.as_ref().map_or(bytes, |section| &section.contents);
+    let der = section.as_ref().map_or(&file, |section| &section.contents);
     let (_, request) = X509CertificationRequest::from_der(der).map_err(|_| {
         CommandError::file(path, "expected a certificate signing request in PEM or DER")
     })?;

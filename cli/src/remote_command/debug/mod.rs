@@ -1,7 +1,5 @@
 //! `mainstem debug` collects the diagnostic files of all nodes into one archive for a bug report.
 
-mod archive;
-
 use std::{
     fs::{self, OpenOptions},
     io,
@@ -11,13 +9,13 @@ use std::{
 };
 
 use clap::Subcommand;
+use flate2::{Compression, write::GzEncoder};
 use mainstem_admin_api::debug::{Content, File, ReadFile};
 use mainstem_broker::mqtt_api::Unreachable;
 use mainstem_env::Env;
 use mainstem_process::escape;
 use serde::{Deserialize, Serialize};
 
-use self::archive::Archive;
 use super::{Action, CommandError, client::Client, options::ConnectionOptions, output};
 
 /// The top-level directory in the archive.
@@ -130,7 +128,20 @@ fn write(
         .map(|entry| entry.node)
         .filter(|id| *id != node_id);
 
-    let mut archive = Archive::new(out, created_ms / 1000);
+    let mut archive = tar::Builder::new(GzEncoder::new(out, Compression::default()));
+    let mut add = |name: &str, text: &str| {
+        let mut header = tar::Header::new_ustar();
+        header.set_entry_type(tar::EntryType::Regular);
+        header.set_mode(0o600);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_mtime(created_ms / 1000);
+        header.set_size(text.len() as u64);
+        archive
+            .append_data(&mut header, format!("{ROOT}/{name}"), text.as_bytes())
+            .map_err(failed)
+    };
+
     let mut manifest = Manifest {
         command_version: env!("CARGO_PKG_VERSION"),
         created_ms,
@@ -143,9 +154,7 @@ fn write(
     if has_acls {
         let acls: serde_json::Value = client.get("/api/v1/acls")?;
         let text = escape::json(&serde_json::to_string_pretty(&acls)?) + "\n";
-        archive
-            .add(&format!("{ROOT}/acls.json"), text.as_bytes())
-            .map_err(failed)?;
+        add("acls.json", &text)?;
     }
 
     'nodes: for node in std::iter::once(node_id).chain(others) {
@@ -166,9 +175,7 @@ fn write(
             };
 
             let name = format!("node-{node}/{name}");
-            archive
-                .add(&format!("{ROOT}/{name}"), content.text.as_bytes())
-                .map_err(failed)?;
+            add(&name, &content.text)?;
             if content.truncated {
                 manifest.truncated.push(name);
             }
@@ -178,8 +185,12 @@ fn write(
 
     manifest.nodes.sort_unstable();
     let text = escape::json(&serde_json::to_string_pretty(&manifest)?) + "\n";
-    let added = archive.add(&format!("{ROOT}/manifest.json"), text.as_bytes());
-    let out = added.and_then(|()| archive.finish()).map_err(failed)?;
+    add("manifest.json", &text)?;
+
+    let out = archive
+        .into_inner()
+        .and_then(GzEncoder::finish)
+        .map_err(failed)?;
     out.sync_all().map_err(failed)?;
     Ok(manifest)
 }

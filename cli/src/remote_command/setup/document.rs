@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, fmt::Display};
 
-use mainstem_admin_api::user_import::decode_text;
+use mainstem_config::{NotText, decode_text};
 
 use super::{budget::MemoryBudget, syntax, tree::Table};
 
@@ -42,20 +42,8 @@ pub(super) fn mistake(line: usize, text: impl Display) -> Mistake {
 /// Parses a file in UTF-8 or UTF-16. An error does not quote the file, which may hold a password.
 pub(super) fn parse(bytes: &[u8], budget: &mut MemoryBudget) -> Result<Node, Mistake> {
     let text = decode_text(bytes)
-        .filter(|text| !text.contains('\0'))
-        .ok_or_else(|| {
-            let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-            let line = valid
-                .split('\0')
-                .take(1)
-                .flat_map(|text| text.split('\n'))
-                .count();
-            mistake(
-                line,
-                "the file is not UTF-8, or UTF-16 with a byte order mark: save it as UTF-8",
-            )
-        })?;
-    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+        .map_err(|error| mistake(error.line, NotText::REASON))?
+        .replace("\r\n", "\n");
 
     // The bytes, the decoded text and the text with plain line ends exist side by side.
     budget.charge(3 * bytes.len(), 1)?;

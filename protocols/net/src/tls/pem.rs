@@ -1,5 +1,6 @@
 //! The contents of PEM files.
 
+use mainstem_config::decode_text;
 use rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer,
     pem::{Error, PemObject},
@@ -37,18 +38,25 @@ pub(super) fn private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, FilePr
 /// indentation and joined markers.
 /// `command` is the `openssl` command that converts DER of the expected kind.
 pub(super) fn text(bytes: &[u8], command: &'static str) -> Result<String, FileProblem> {
-    let text = String::from_utf8_lossy(bytes).replace('\u{feff}', "");
-    if text.contains("-----BEGIN ") {
-        let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
-        return Ok(text.lines().map(str::trim).collect::<Vec<_>>().join("\n"));
-    }
-    Err(match bytes {
-        [] => FileProblem::Empty,
-        [0xfe, 0xed, 0xfe, 0xed, ..] | [0xce, 0xce, 0xce, 0xce, ..] => FileProblem::JavaKeystore,
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => FileProblem::Utf16,
-        [0x30, ..] => FileProblem::Der { command },
-        _ => FileProblem::NotPem,
-    })
+    let text = match decode_text(bytes) {
+        Ok(text) if text.contains("-----BEGIN ") => text,
+        decoded => {
+            return Err(match bytes {
+                [] => FileProblem::Empty,
+                [0xfe, 0xed, 0xfe, 0xed, ..] | [0xce, 0xce, 0xce, 0xce, ..] => {
+                    FileProblem::JavaKeystore
+                }
+                [0x30, ..] => FileProblem::Der { command },
+                _ => decoded.err().map_or(FileProblem::NotPem, FileProblem::Text),
+            });
+        }
+    };
+
+    // Each of the files that were joined may have had a byte order mark.
+    let text = text
+        .replace('\u{feff}', "")
+        .replace("----------BEGIN ", "-----\n-----BEGIN ");
+    Ok(text.lines().map(str::trim).collect::<Vec<_>>().join("\n"))
 }
 
 fn sections<T: PemObject>(text: &str, what: &'static str) -> Result<Vec<T>, FileProblem> {

@@ -1,5 +1,7 @@
 //! The faults of keystores, truststores and revocation lists.
 
+use mainstem_config::NotText;
+
 /// The reason why a TLS file is unusable. The text follows the file's name in
 /// [`TlsError::File`](super::TlsError::File).
 #[derive(Debug, Hash, thiserror::Error)]
@@ -10,8 +12,8 @@ pub(super) enum FileProblem {
     Unreadable(String),
     #[error("it is empty")]
     Empty,
-    #[error("it is UTF-16: save it as ASCII or UTF-8")]
-    Utf16,
+    #[error(transparent)]
+    Text(NotText),
     #[error("it is not PEM: it has no line that begins with -----BEGIN")]
     NotPem,
     #[error("it is truncated: its BEGIN and END lines do not pair up")]

@@ -473,6 +473,11 @@ async fn a_bad_file_is_named_with_its_remedy_and_never_quoted() {
         ),
         ("node.pem", key.clone().into_bytes(), "no certificate"),
         ("node.pem", with_key(""), "no private key"),
+        (
+            "node.pem",
+            [&b"# K\xfcche\n"[..], &with_key(&key)].concat(),
+            "line 1: the file is not UTF-8",
+        ),
         ("node.pem", with_key(&key.repeat(2)), "2 private keys"),
         ("node.pem", with_key(&key[..100]), "truncated"),
         ("node.pem", with_key(&key.replace('\n', " ")), "malformed"),
@@ -526,6 +531,11 @@ async fn files_may_come_from_any_editor_and_the_key_may_be_apart() {
         world.write("node.pem", contents);
         world.start(files()).await.expect("a good keystore");
     }
+    let units = windows(&format!("{certificate}{key}"));
+    let utf16: Vec<u8> = units.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    world.write("node.pem", utf16);
+    world.start(files()).await.expect("a keystore in UTF-16");
+
     world.write("node.pem", certificate);
     let apart = TlsFiles {
         key: Some("/tls/key.pem".into()),

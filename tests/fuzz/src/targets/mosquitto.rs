@@ -36,9 +36,10 @@ fn conf(input: &[u8], trace: &mut Trace) {
         Ok(lines) => lines,
         Err(bad) => return check_bad_lines(input, &bad, trace),
     };
-    let parts: Vec<_> = input.split(|byte| *byte == b'\n').collect();
-    let with_crlf = parts.join(&b"\r\n"[..]);
-    assert!(parse_conf(&with_crlf).is_ok_and(|again| again == lines));
+    if let Ok(text) = str::from_utf8(input) {
+        let with_crlf = text.replace('\n', "\r\n");
+        assert!(parse_conf(with_crlf.as_bytes()).is_ok_and(|again| again == lines));
+    }
     trace.note(&format!("{} lines", lines.len().min(8)));
 }
 

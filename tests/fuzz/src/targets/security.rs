@@ -223,7 +223,7 @@ fn passwords(input: &[u8], trace: &mut Trace) {
     trace.note_size("users", users.len());
     for (index, user) in users.iter().enumerate() {
         assert!(users[..index].iter().all(|other| other.name != user.name));
-        let (name, hash) = (user.name.to_owned(), user.hash.to_owned());
+        let (name, hash) = (user.name.clone(), user.hash.clone());
         assert_eq!(ImportedUser { name, hash }.check(), Ok(()));
     }
 }

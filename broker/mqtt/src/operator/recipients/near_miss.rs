@@ -1,7 +1,7 @@
 //! Judges whether a topic that a filter does not match was probably meant to match that filter.
 
 use mainstem_broker_mapping::topic;
-use mainstem_config::edit_distance;
+use strsim::levenshtein;
 
 /// The longest level that is compared by spelling, because the comparison takes quadratic time.
 const LEVEL_BYTES_MAX: usize = 128;
@@ -60,5 +60,5 @@ fn edits(level: &str, typed: &str) -> Option<usize> {
     {
         return None;
     }
-    Some(edit_distance(level, typed)).filter(|edits| *edits <= edits_max)
+    Some(levenshtein(level, typed)).filter(|edits| *edits <= edits_max)
 }

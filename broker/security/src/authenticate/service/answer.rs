@@ -7,10 +7,7 @@ use mainstem_config::ResponseMode;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::authenticate::{
-    rights::{self, RightsError},
-    secrets::without_bom,
-};
+use crate::authenticate::rights::{self, RightsError};
 
 /// The maximum size of the body of a login service's response.
 pub const ANSWER_BYTES_MAX: usize = 64 << 10;
@@ -113,8 +110,11 @@ impl Answer {
             return Err(AnswerError::TooLarge);
         }
 
+        // The body is not decoded as a whole, because a field that is not read may have any encoding.
+        let unmarked = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+        let text = unmarked.trim_ascii_start();
+
         // The body must be checked for an object, because serde also reads a struct from an array.
-        let text = without_bom(body).trim_ascii_start();
         let body = if text.starts_with(b"{") {
             serde_json::from_slice(text).ok()
         } else {

@@ -5,7 +5,7 @@ use std::io;
 use mainstem_config::Config;
 use mainstem_env::{MemoryShare, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio_tungstenite::tungstenite::{
+use tungstenite::{
     handshake::{
         machine::TryParse,
         server::{Request, Response, create_response, write_response},

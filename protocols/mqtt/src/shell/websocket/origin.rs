@@ -5,7 +5,7 @@
 //! `Origin` too, although they are not browsers.
 
 use mainstem_config::{Config, WebOrigin};
-use tokio_tungstenite::tungstenite::http::{
+use tungstenite::http::{
     HeaderMap, HeaderName,
     header::{HOST, ORIGIN, USER_AGENT},
 };

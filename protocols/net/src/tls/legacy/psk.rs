@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
+use mainstem_config::{NotText, decode_text};
 use ring::digest::Digest;
 
 use crate::tls::ticketer::digest_of_set;
@@ -17,8 +18,8 @@ pub(in crate::tls) struct PreSharedKeys(Arc<HashMap<String, Vec<u8>>>);
 /// The reason why a file of pre-shared keys is unusable.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::tls) enum PskError {
-    #[error("it is not UTF-8")]
-    NotUtf8,
+    #[error(transparent)]
+    Text(#[from] NotText),
     #[error(
         "line {line}: expected IDENTITY:HEX, with an identity of up to {IDENTITY_BYTES_MAX} bytes \
          and a key of up to {KEY_BYTES_MAX}"
@@ -31,9 +32,9 @@ pub(in crate::tls) enum PskError {
 impl PreSharedKeys {
     /// Parses the file. An error gives the line number, and never quotes the line.
     pub(in crate::tls) fn parse(bytes: &[u8]) -> Result<Self, PskError> {
-        let text = std::str::from_utf8(bytes).map_err(|_| PskError::NotUtf8)?;
+        let text = decode_text(bytes)?;
         let mut keys = HashMap::new();
-        for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
+        for (number, line) in (1..).zip(text.lines()) {
             let line = line.trim();
             if line.is_empty() || line.starts_with('#') {
                 continue;
