@@ -3,18 +3,19 @@
 use bytes::Bytes;
 use hyper::{Request, Response};
 use mainstem_env::Env;
+use reqwest::Client;
 
-use super::{HttpError, Limits, Server, pool::Connection};
+use super::{HttpError, Limits, Server, exchange, within};
 
 /// A connection to one server, which the first request opens and later requests reuse.
 ///
 /// The server may have closed the connection, so a request that fails on a reused connection is
-/// sent again on a new one. Every request must therefore be safe to repeat.
+/// sent again on a new one. Every request after the first must therefore be safe to repeat.
 pub struct KeptConnection {
     env: Env,
     server: Server,
-    /// The open connection, with the port that it has reached.
-    idle: Option<(Connection, u16)>,
+    /// The client that got the last response, and so holds the connection.
+    idle: Option<Client>,
 }
 
 impl KeptConnection {
@@ -36,43 +37,34 @@ impl KeptConnection {
         limits: Limits,
     ) -> Result<Response<Bytes>, HttpError> {
         let env = self.env.clone();
-        let sent = Box::pin(self.send_without_deadline(request, limits.response_bytes_max));
-        let response = env.timeout(limits.wait_max, sent).await;
-        response.unwrap_or(Err(HttpError::Timeout(limits.wait_max)))
+        within(
+            &env,
+            limits.wait_max,
+            self.send_without_deadline(request, limits),
+        )
+        .await
     }
 
     async fn send_without_deadline(
         &mut self,
         request: Request<Bytes>,
-        bytes_max: usize,
+        limits: Limits,
     ) -> Result<Response<Bytes>, HttpError> {
-        if let Some((connection, port)) = self.idle.take()
-            && connection.is_usable(self.env.now())
-        {
-            match self
-                .call(connection, port, request.clone(), bytes_max)
-                .await
-            {
+        let url = self.server.url(request.uri())?;
+        let bytes_max = limits.response_bytes_max;
+        if let Some(client) = self.idle.take() {
+            match exchange(&client, url.clone(), request.clone(), bytes_max).await {
                 Err(HttpError::Http(_)) => {}
-                response => return response,
+                response => {
+                    self.idle = Some(client);
+                    return response;
+                }
             }
         }
 
-        let (stream, port) = self.server.open(&self.env).await?;
-        let connection = Connection::open(&self.env, stream).await?;
-        self.call(connection, port, request, bytes_max).await
-    }
-
-    async fn call(
-        &mut self,
-        mut connection: Connection,
-        port: u16,
-        mut request: Request<Bytes>,
-        bytes_max: usize,
-    ) -> Result<Response<Bytes>, HttpError> {
-        self.server.add_headers(&mut request, port)?;
-        let response = connection.call(&self.env, request, bytes_max).await?;
-        self.idle = Some((connection, port));
+        let client = self.server.client(&url, limits)?;
+        let response = exchange(&client, url, request, bytes_max).await?;
+        self.idle = Some(client);
         Ok(response)
     }
 }

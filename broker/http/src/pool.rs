@@ -2,33 +2,36 @@
 //!
 //! A new connection and TLS handshake for each login would be slow, so connections stay open
 //! between calls. A connection is dropped once it is too old or has been idle for too long.
+//!
+//! The connections come from [`Env`] and not from reqwest, so that logins run in the simulation.
 
-use std::{io, path::Path, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{
-    HeaderMap, Method, Request, Response,
+    HeaderMap, Method, Request, Response, Uri,
     client::conn::http1::{self, SendRequest},
     header::{self, HeaderName, HeaderValue, InvalidHeaderValue},
 };
 use hyper_util::rt::TokioIo;
 use mainstem_broker_security::{ANSWER_BYTES_MAX, HttpsPost, SecurityError};
-use mainstem_config::Config;
-use mainstem_env::Env;
+use mainstem_config::{Config, NotText, decode_text};
+use mainstem_env::{Env, Stream};
 use parking_lot::Mutex;
 use rustls::{
     ClientConfig,
-    pki_types::{CertificateDer, pem::PemObject as _},
+    pki_types::{CertificateDer, ServerName, pem::PemObject as _},
 };
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use url::{Position, Url};
 
-use super::{
-    HTTP_PORT, HTTPS_PORT, HttpError, Server, Transport, Trust, USER_AGENT, Url, response_to,
-};
+use super::{HttpError, IDLE_MAX, INVALID_HOST, Trust, USER_AGENT, read_whole, urls};
 
-/// An idle connection is not used again after this time, because a firewall may have dropped it silently.
-const IDLE_MAX: Duration = Duration::from_secs(20);
+/// The connect timeout for an address that is not the last one to try.
+const CONNECT_WAIT_MAX: Duration = Duration::from_secs(3);
 /// A connection is not used again at this age, so that calls follow a change in the DNS.
 const AGE_MAX: Duration = Duration::from_secs(300);
 /// The maximum size of the headers file and of the CA file.
@@ -39,6 +42,8 @@ const HEADERS_MAX: usize = 100;
 struct Pool {
     env: Env,
     url: Url,
+    /// The path of the URL, with its query.
+    target: Uri,
     tls: Option<Arc<ClientConfig>>,
     /// Whether plain HTTP may leave this machine.
     is_insecure: bool,
@@ -49,7 +54,7 @@ struct Pool {
 }
 
 /// A connection that stays open between requests.
-pub(super) struct Connection {
+struct Connection {
     sender: SendRequest<Full<Bytes>>,
     opened_at: Duration,
     used_at: Duration,
@@ -70,8 +75,8 @@ pub(super) enum SettingError {
     Host(#[from] InvalidHeaderValue),
     #[error("expected certificates in PEM format")]
     NotPem,
-    #[error("the file is not UTF-8")]
-    NotUtf8,
+    #[error(transparent)]
+    Text(#[from] NotText),
     #[error("line {line}: expected `Name: value`")]
     HeaderSyntax { line: usize },
     #[error("line {line}: {name} cannot be set")]
@@ -99,7 +104,7 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
         location: path.map_or_else(|| "its value".to_owned(), |path| path.display().to_string()),
         reason: error.to_string(),
     };
-    let url = Url::parse_with(url, config.insecure)
+    let (url, target) = parse_url(url, config.insecure)
         .map_err(|error| unusable("mainstem.auth.http.url", None, error.into()))?;
 
     let path = security.http_headers_file.as_deref();
@@ -108,7 +113,7 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
         .map_err(|why| unusable("mainstem.auth.http.headers.file", path, why))?;
 
     let path = security.http_ca_file.as_deref();
-    let tls = if url.is_https {
+    let tls = if urls::is_https(&url) {
         trust(env, path).await.map(Some)
     } else {
         Ok(None)
@@ -118,6 +123,7 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
         env: env.clone(),
         tls: tls.map_err(|why| unusable("mainstem.auth.http.ca.file", path, why))?,
         url,
+        target,
         is_insecure: config.insecure,
         headers,
         idle: Mutex::default(),
@@ -131,6 +137,19 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
         })
     });
     Ok(Some(post))
+}
+
+/// Parses the service's URL, and returns it with the target of a request.
+fn parse_url(text: &str, is_insecure: bool) -> Result<(Url, Uri), HttpError> {
+    let url = urls::parse(text)?;
+    if !is_insecure {
+        urls::check_protected(&url)?;
+    }
+
+    let target = url[Position::BeforePath..Position::AfterQuery]
+        .parse()
+        .map_err(|_| HttpError::Url("the path has a character that must be percent-encoded"))?;
+    Ok((url, target))
 }
 
 pub(super) async fn read(env: &Env, path: &Path) -> Result<Vec<u8>, SettingError> {
@@ -150,8 +169,9 @@ pub(super) async fn trust(
     let trust = match ca_file {
         None => Trust::System,
         Some(path) => {
-            let pem = read(env, path).await?;
-            let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+            let file = read(env, path).await?;
+            let pem = decode_text(&file)?;
+            let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
             // The parser's errors quote the file, which may hold a key.
             Trust::Authorities(all.map_err(|_| SettingError::NotPem)?)
         }
@@ -165,11 +185,7 @@ pub(super) async fn trust(
 
 /// Builds the headers of every request. Headers from `file` replace the defaults.
 async fn headers(env: &Env, url: &Url, file: Option<&Path>) -> Result<HeaderMap, SettingError> {
-    let host = match (url.is_https, url.port) {
-        (true, HTTPS_PORT) | (false, HTTP_PORT) => url.host.clone(),
-        (_, port) => format!("{}:{port}", url.host),
-    };
-    let host = HeaderValue::try_from(host)?;
+    let host = HeaderValue::try_from(&url[Position::BeforeHost..Position::AfterPort])?;
     let json = HeaderValue::from_static("application/json");
     let mut headers = HeaderMap::from_iter([
         (header::HOST, host),
@@ -185,9 +201,9 @@ async fn headers(env: &Env, url: &Url, file: Option<&Path>) -> Result<HeaderMap,
 
 /// Parses one `Name: value` on each line. The error quotes nothing from the file.
 fn parse_headers(file: &[u8]) -> Result<HeaderMap, SettingError> {
-    let text = std::str::from_utf8(file).map_err(|_| SettingError::NotUtf8)?;
+    let text = decode_text(file)?;
     let mut headers = HeaderMap::new();
-    for (number, line) in (1_usize..).zip(text.trim_start_matches('\u{feff}').lines()) {
+    for (number, line) in (1_usize..).zip(text.lines()) {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
@@ -238,17 +254,17 @@ impl Pool {
     ) -> Result<Response<Bytes>, HttpError> {
         let mut request = Request::new(body);
         *request.method_mut() = Method::POST;
-        *request.uri_mut() = self.url.target.clone();
+        *request.uri_mut() = self.target.clone();
         *request.headers_mut() = self.headers.clone();
-        let response = connection
-            .call(&self.env, request, ANSWER_BYTES_MAX)
-            .await?;
+        let response = connection.call(&self.env, request).await?;
         self.idle.lock().push(connection);
         Ok(response)
     }
 
     async fn connect(&self) -> Result<Connection, HttpError> {
-        let name = format!("{}:{}", self.url.host, self.url.port);
+        let host = self.url.host_str().ok_or(INVALID_HOST)?;
+        let port = self.url.port_or_known_default().ok_or(INVALID_HOST)?;
+        let name = format!("{host}:{port}");
         let mut addresses = self
             .env
             .net
@@ -260,22 +276,48 @@ impl Pool {
             addresses.retain(|address| address.ip().is_loopback());
         }
 
-        let server = Server {
-            host: self.url.host.clone(),
-            addresses,
-            tls: self.tls.clone(),
+        let stream = self
+            .connect_to_any(&addresses)
+            .await
+            .map_err(HttpError::Connect)?;
+        let Some(tls) = &self.tls else {
+            return Connection::open(&self.env, stream).await;
         };
-        let (stream, _) = server.open(&self.env).await?;
+
+        let name = host.trim_matches(['[', ']']).to_owned();
+        let name = ServerName::try_from(name).map_err(|_| INVALID_HOST)?;
+        let stream = TlsConnector::from(tls.clone())
+            .connect(name, stream)
+            .await
+            .map_err(|error| HttpError::of_handshake(&error))?;
         Connection::open(&self.env, stream).await
+    }
+
+    /// Tries the addresses in order, and returns the first connection that succeeds.
+    async fn connect_to_any(&self, addresses: &[SocketAddr]) -> io::Result<Box<dyn Stream>> {
+        let no_address = || io::Error::other("the host has no address");
+        let (last, others) = addresses.split_last().ok_or_else(no_address)?;
+        for address in others {
+            let connected = self
+                .env
+                .timeout(CONNECT_WAIT_MAX, self.env.net.connect(*address));
+            if let Ok(Ok(stream)) = connected.await {
+                return Ok(stream);
+            }
+        }
+        self.env.net.connect(*last).await
     }
 }
 
 // === impl Connection ===
 
 impl Connection {
-    pub(super) async fn open(env: &Env, stream: Box<dyn Transport>) -> Result<Self, HttpError> {
+    async fn open(
+        env: &Env,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    ) -> Result<Self, HttpError> {
         let opened = http1::handshake::<_, Full<Bytes>>(TokioIo::new(stream)).await;
-        let (sender, connection) = opened.map_err(|error| HttpError::Http(error.into()))?;
+        let (sender, connection) = opened.map_err(|error| HttpError::Http(error.to_string()))?;
         let close = CancellationToken::new();
         let now = env.now();
         let driven = close.clone().run_until_cancelled_owned(connection);
@@ -289,19 +331,23 @@ impl Connection {
         })
     }
 
-    pub(super) fn is_usable(&self, now: Duration) -> bool {
+    fn is_usable(&self, now: Duration) -> bool {
         now < self.used_at + IDLE_MAX && now < self.opened_at + AGE_MAX && !self.sender.is_closed()
     }
 
-    pub(super) async fn call(
+    async fn call(
         &mut self,
         env: &Env,
         request: Request<Bytes>,
-        bytes_max: usize,
     ) -> Result<Response<Bytes>, HttpError> {
-        let ready = self.sender.ready().await;
-        ready.map_err(|error| HttpError::Http(error.into()))?;
-        let response = response_to(&mut self.sender, request, bytes_max).await?;
+        let failed = |error: hyper::Error| HttpError::Http(error.to_string());
+        self.sender.ready().await.map_err(failed)?;
+        let response = self
+            .sender
+            .send_request(request.map(Full::new))
+            .await
+            .map_err(failed)?;
+        let response = read_whole(response, ANSWER_BYTES_MAX).await?;
         self.used_at = env.now();
         Ok(response)
     }

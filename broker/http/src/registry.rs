@@ -2,20 +2,28 @@
 //!
 //! Calls are rare, so each request opens a connection and reads the login and CA files again.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use hyper::{Method, Request, Response, StatusCode, header};
+use mainstem_config::password_of_file;
 use mainstem_env::Env;
 use mainstem_payload::{
     FILES_MAX, Format, RegistryEntry, RegistryForm, SOURCE_BYTES_MAX, SchemaError, Source,
     SourceFile,
 };
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use url::Url;
 
-use super::{HttpError, Limits, Server, Url, pool};
+use super::{HttpError, Limits, client_builder, exchange, pool, urls, within};
 
 const REQUEST_LIMITS: Limits = Limits {
     response_bytes_max: 4 * SOURCE_BYTES_MAX,
@@ -27,6 +35,8 @@ const CALL_WAIT_MAX: Duration = Duration::from_secs(20);
 const MESSAGE_CHARS_MAX: usize = 500;
 /// The `error_code` with which a registry says that it has no such schema.
 const SCHEMA_NOT_FOUND: u32 = 40403;
+/// The characters that are escaped in a name, so that the name stays one segment of a path.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
 /// The address of a registry, and the files for connecting to it.
 #[derive(Debug, Clone)]
@@ -68,6 +78,8 @@ pub enum RegistryError {
     Status { status: u16, message: String },
     #[error("the schema registry's response is unusable: {0}")]
     Response(&'static str),
+    #[error("a subject of the schema registry cannot be called `.` or `..`")]
+    DotSubject,
     #[error(transparent)]
     Schema(#[from] SchemaError),
 }
@@ -108,22 +120,15 @@ fn unusable(setting: &'static str, reason: impl ToString) -> RegistryError {
     }
 }
 
-/// Escapes a name, so that it stays one segment of a path whatever it contains.
-fn escape(name: &str) -> String {
-    let is_dots = name.bytes().all(|byte| byte == b'.');
-    let mut escaped = String::new();
-    for byte in name.bytes() {
-        if !is_dots && (byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
-            escaped.push(byte.into());
-        } else {
-            escaped += &format!("%{byte:02X}");
-        }
+fn subject_path(subject: &str) -> Result<String, RegistryError> {
+    // In a URL these names lead to another path, even if they are escaped.
+    if matches!(subject, "." | "..") {
+        return Err(RegistryError::DotSubject);
     }
-    escaped
-}
-
-fn subject_path(subject: &str) -> String {
-    format!("/subjects/{}", escape(subject))
+    Ok(format!(
+        "/subjects/{}",
+        utf8_percent_encode(subject, ESCAPED)
+    ))
 }
 
 /// Returns the context of a subject: `:.plant:` for `:.plant:t-value`, or else an empty text.
@@ -181,8 +186,8 @@ fn content<T: DeserializeOwned>(response: &Response<Bytes>) -> Result<T, Registr
 impl Registry {
     /// Creates a client without connecting. A login is only sent over HTTPS or on loopback.
     pub fn new(env: &Env, options: RegistryOptions) -> Result<Self, RegistryError> {
-        let url = Url::parse_with(&options.url, true).map_err(|error| unusable("URL", error))?;
-        if options.login_file.is_some() && Url::parse(&options.url).is_err() {
+        let url = urls::parse(&options.url).map_err(|error| unusable("URL", error))?;
+        if options.login_file.is_some() && urls::check_protected(&url).is_err() {
             return Err(unusable("URL", "a login needs https:, except on loopback"));
         }
         Ok(Self {
@@ -199,7 +204,7 @@ impl Registry {
         version: Option<u32>,
     ) -> Result<Registered, RegistryError> {
         let version = version.map_or_else(|| "latest".to_owned(), |number| number.to_string());
-        let path = format!("{}/versions/{version}", subject_path(subject));
+        let path = format!("{}/versions/{version}", subject_path(subject)?);
         self.in_time(async {
             let found: StoredVersion = self.call(&path, None).await?;
             Ok(Registered {
@@ -227,7 +232,7 @@ impl Registry {
     pub async fn find_id(&self, context: &str, id: u32) -> Result<Option<Source>, RegistryError> {
         let mut path = format!("/schemas/ids/{id}");
         if !context.is_empty() {
-            path += &format!("?subject={}", escape(context));
+            path += &format!("?subject={}", utf8_percent_encode(context, ESCAPED));
         }
         self.in_time(async {
             let response = Box::pin(self.send(&path, None)).await?;
@@ -254,7 +259,7 @@ impl Registry {
         self.in_time(async {
             let mut versions = BTreeMap::new();
             for entry in &entries {
-                let path = subject_path(&entry.subject);
+                let path = subject_path(&entry.subject)?;
                 let (id, body) = self.add(&path, bodies(format, entry, &versions)).await?;
                 if entry.subject == subject {
                     return Ok(id);
@@ -352,7 +357,7 @@ impl Registry {
                 ));
             }
 
-            let path = format!("{}/versions/{version}", subject_path(&subject));
+            let path = format!("{}/versions/{version}", subject_path(&subject)?);
             let stored: StoredSchema = self.call(&path, None).await?;
             waiting.extend(in_context(context_of(&subject), stored.references));
             source.files.push(SourceFile {
@@ -379,8 +384,11 @@ impl Registry {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Response<Bytes>, RegistryError> {
-        let base = self.url.target.path().trim_end_matches('/');
-        let mut request = Request::builder().uri(format!("{base}{path}"));
+        let origin = self.url.origin().ascii_serialization();
+        let base = self.url.path().trim_end_matches('/');
+        let url = urls::parse(&format!("{origin}{base}{path}"))?;
+
+        let mut request = Request::builder();
         if body.is_some() {
             let content_type = "application/vnd.schemaregistry.v1+json";
             request = request
@@ -389,44 +397,56 @@ impl Registry {
         }
 
         if let Some(file) = &self.options.login_file {
-            let login = pool::read(&self.env, file)
-                .await
-                .map_err(|error| unusable("login file", error))?;
-            if !login.contains(&b':') {
-                return Err(unusable("login file", "expected USER:PASSWORD"));
-            }
-            let login = STANDARD.encode(login.trim_ascii());
+            let login = self.login(file).await?;
             request = request.header(header::AUTHORIZATION, format!("Basic {login}"));
         }
 
         let request = request
             .body(body.map(Value::to_string).unwrap_or_default().into())
             .map_err(|error| unusable("URL", error))?;
-        let server = self.server().await?;
-        Ok(server.send(&self.env, request, REQUEST_LIMITS).await?)
+
+        let client = self.client().await?;
+        let response = exchange(&client, url, request, REQUEST_LIMITS.response_bytes_max);
+        Ok(within(&self.env, REQUEST_LIMITS.wait_max, response).await?)
     }
 
-    async fn server(&self) -> Result<Server, RegistryError> {
-        let name = format!("{}:{}", self.url.host, self.url.port);
-        let mut server = Server {
-            host: self.url.host.clone(),
-            addresses: self
-                .env
-                .net
-                .resolve(&name)
-                .await
-                .map_err(HttpError::Connect)?,
-            tls: None,
-        };
-        if self.url.is_https {
-            let tls = pool::trust(&self.env, self.options.ca_file.as_deref()).await;
-            server.tls = Some(tls.map_err(|error| unusable("CA file", error))?);
-        } else if self.options.login_file.is_some() {
-            // A resolver can give `localhost` any address.
-            server
-                .addresses
-                .retain(|address| address.ip().is_loopback());
+    /// Reads `USER:PASSWORD`, and returns it in base64. Blanks around it are not part of it.
+    async fn login(&self, path: &Path) -> Result<String, RegistryError> {
+        let file = pool::read(&self.env, path)
+            .await
+            .map_err(|error| unusable("login file", error))?;
+        let login = password_of_file(&file).map_err(|error| unusable("login file", error))?;
+        if !login.contains(&b':') {
+            return Err(unusable(
+                "login file",
+                "expected USER:PASSWORD on the first line",
+            ));
         }
-        Ok(server)
+        Ok(STANDARD.encode(login.trim_ascii()))
+    }
+
+    async fn client(&self) -> Result<reqwest::Client, RegistryError> {
+        let tls = if urls::is_https(&self.url) {
+            let tls = pool::trust(&self.env, self.options.ca_file.as_deref()).await;
+            Some(tls.map_err(|error| unusable("CA file", error))?)
+        } else {
+            None
+        };
+
+        let builder = client_builder(tls.as_deref(), REQUEST_LIMITS)?;
+        Ok(builder.build().map_err(HttpError::from)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_subject_stays_one_segment_of_the_path() {
+        let path = subject_path("../a b/ü?-_.").expect("a path");
+        assert_eq!(path, "/subjects/..%2Fa%20b%2F%C3%BC%3F-_.");
+        assert!(subject_path(".").is_err());
+        assert!(subject_path("..").is_err());
     }
 }

@@ -3,6 +3,7 @@
 import importlib
 import json
 import threading
+import urllib.request
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import unquote
 
@@ -219,6 +220,38 @@ def test_only_the_registrys_own_404_means_that_an_id_is_unknown(scripted):
     until(lambda: not search("unknown-id"), "a complete search")
     produce(api, "wrong-path", b"\0\0\0\0\4\2")
     until(lambda: "status 404" in str(search("wrong-path")), "an incomplete search")
+
+
+def test_the_login_is_the_first_line_of_its_file_and_no_proxy_is_used(make_broker, tmp_path, monkeypatch):
+    requests = []
+
+    class Recording(ScriptedRegistry):
+        def do_GET(self):
+            requests.append((self.path, self.headers["Authorization"]))
+            super().do_GET()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Recording) as server:
+        server.respond = lambda *_: (200, {"id": 1, "version": 1, "schema": '"string"'})
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}"
+        # The registry doubles as the proxy, to which a client would send a whole URL as the target.
+        monkeypatch.setenv("HTTP_PROXY", url)
+        for name in ("NO_PROXY", "no_proxy"):
+            monkeypatch.delenv(name, raising=False)
+        monkeypatch.setattr(urllib.request, "_opener", urllib.request.build_opener(urllib.request.ProxyHandler({})))
+        login = tmp_path / "login"
+        login.write_text("key:secret\r\n# until March\n", encoding="utf-8-sig")
+        node = make_broker("registry-login", {"schema.registry.url": url, "schema.registry.login.file": login})
+
+        set_schema(Api(node), "t", {"subject": "s"})
+        CommandLine(node).run("topic", "list")
+        assert set(requests) == {("/subjects/s/versions/latest", "Basic a2V5OnNlY3JldA==")}
+
+        login.write_text("key:secret\r\n", encoding="utf-16")
+        with pytest.raises(Rejected, match="save it as UTF-8"):
+            set_schema(Api(node), "t", {"subject": "s"})
+        node.stop()
+        server.shutdown()
 
 
 def filled(message):
