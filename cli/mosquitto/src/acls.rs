@@ -35,15 +35,15 @@ pub struct AclFile {
     pub warnings: Vec<LineNote>,
 }
 
-struct Parser<'a> {
+struct Parser {
     /// The principal of `topic` lines.
     user: Principal,
     acls: BTreeSet<Acl>,
     warnings: Vec<LineNote>,
     /// The line number and filter of each `topic` line that allows.
-    topic_allows: Vec<(usize, &'a str)>,
+    topic_allows: Vec<(usize, String)>,
     /// The line number and filter of each `pattern` line that denies.
-    pattern_denies: Vec<(usize, &'a str)>,
+    pattern_denies: Vec<(usize, String)>,
 }
 
 /// Parses an ACL file into the equivalent ACLs.
@@ -146,8 +146,8 @@ pub(super) fn may_overlap(one: &str, other: &str) -> bool {
 
 // === impl Parser ===
 
-impl<'a> Parser<'a> {
-    fn line(&mut self, line: usize, text: &'a str) -> Result<(), String> {
+impl Parser {
+    fn line(&mut self, line: usize, text: &str) -> Result<(), String> {
         let (keyword, rest) = first_word(text);
         match keyword {
             "user" => self.user = user(rest)?,
@@ -168,7 +168,7 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    fn rule(&mut self, line: usize, text: &'a str, is_pattern: bool) -> Result<(), String> {
+    fn rule(&mut self, line: usize, text: &str, is_pattern: bool) -> Result<(), String> {
         let (word, rest) = first_word(text);
         let ((permission, operations), filter) = match (access(word), rest) {
             _ if word.is_empty() => return Err("the topic is missing".to_owned()),
@@ -200,8 +200,8 @@ impl<'a> Parser<'a> {
         }
 
         match (is_pattern, permission) {
-            (false, Permission::Allow) => self.topic_allows.push((line, filter)),
-            (true, Permission::Deny) => self.pattern_denies.push((line, filter)),
+            (false, Permission::Allow) => self.topic_allows.push((line, filter.to_owned())),
+            (true, Permission::Deny) => self.pattern_denies.push((line, filter.to_owned())),
             _ => {}
         }
         Ok(())
@@ -214,7 +214,7 @@ impl<'a> Parser<'a> {
             let overridden = self
                 .topic_allows
                 .iter()
-                .find(|(_, allowed)| may_overlap(allowed, denied));
+                .find(|(_, allowed)| may_overlap(allowed, &denied));
             if let Some((allow, _)) = overridden {
                 let text = format!(
                     "this deny overrides `topic` lines such as line {allow}; in Mosquitto they win, \
