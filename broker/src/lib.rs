@@ -31,7 +31,8 @@ pub use mainstem_broker_core::{
     Acks, AlterOp, BrokerDeps, BrokerError, Caller, ConfigResource, Core, DrainState, DrainStatus,
     ErrorCode, FetchPartition, FoundOffset, Isolation, KAFKA_LISTENER, NewPartitionsRequest,
     NewTopicRequest, OffsetQuery, Principal, ProduceError, ProduceTicket, Produced, Producer,
-    Protocol, RestoreStatus, TierStatus, TopicError, TopicOutcome, TopicRef, TransactionRef,
+    Protocol, RestoreStatus, TierStatus, TopicError, TopicOutcome, TopicRef, TopicText,
+    TransactionRef,
     core::is_legal_topic_name,
     leader_of, open_store, restore_status,
     rights::{Rights, op},
@@ -157,7 +158,7 @@ impl Broker {
 
     /// Describes the faults of a node that is otherwise serving: failed partitions, and lost or
     /// corrupt segments.
-    pub fn degraded(&self) -> Vec<String> {
+    pub fn degraded(&self) -> Vec<TopicText> {
         self.core.degraded()
     }
 

@@ -7,6 +7,7 @@
 use std::sync::{Arc, Weak};
 
 use mainstem_broker_core::{
+    TopicText,
     coordinator::InternalTopic,
     query::{
         common::Error,
@@ -109,7 +110,7 @@ impl LinkNode {
     }
 
     /// Lists the faults that leave the node ready, and the topics whose publishes wait for the disk.
-    pub fn faults(&self) -> Vec<String> {
+    pub fn faults(&self) -> Vec<TopicText> {
         let mut faults = self.0.degraded();
         faults.extend(self.0.maintenance.describe_held_topics());
         faults

@@ -10,8 +10,7 @@
 //! - `cluster health --nodes` drops each finding that is marked `advisory`, whatever its kind.
 //! - Below feature level 6, an advisory is only a note.
 
-use std::collections::BTreeSet;
-
+use mainstem_broker::TopicText;
 use serde::{Deserialize, Serialize};
 
 use crate::{Started, advertised, attention::Severity};
@@ -24,59 +23,46 @@ pub(super) struct Advisory {
     pub(super) text: String,
 }
 
-/// Lists a node's own advisories. Listeners that share a file have one advisory for that file.
-pub(super) fn of_node(node: &Started) -> BTreeSet<Advisory> {
-    let mut found = BTreeSet::new();
+/// Lists a node's own advisories. Listeners that share a file each report that file.
+pub(super) fn of_node(node: &Started) -> Vec<(Severity, TopicText)> {
+    let mut found = Vec::new();
+    let mut add_plain = |severity, text: String| found.push((severity, TopicText::plain(text)));
     for tls in &node.tls {
-        found.extend(tls.keystore_faults().into_iter().map(|text| Advisory {
-            severity: Severity::Degraded,
-            text,
-        }));
-        found.extend(tls.rejected_files().iter().map(|error| Advisory {
-            severity: Severity::Degraded,
-            text: format!("failed to reload {error}"),
-        }));
-        found.extend(tls.unknown_crl_issuers().iter().map(|issuer| Advisory {
-            severity: Severity::Note,
-            text: format!(
+        for text in tls.keystore_faults() {
+            add_plain(Severity::Degraded, text);
+        }
+        for error in tls.rejected_files().iter() {
+            add_plain(Severity::Degraded, format!("failed to reload {error}"));
+        }
+        for issuer in tls.unknown_crl_issuers().iter() {
+            let text = format!(
                 "the CRL of '{issuer}' applies unverified, because no CA of the truststore has that name"
-            ),
-        }));
+            );
+            add_plain(Severity::Note, text);
+        }
     }
     if let Some(files) = &node.device_files
         && files.is_turning_away(node.core.env.now())
     {
-        found.insert(Advisory {
-            severity: Severity::Degraded,
-            text: "devices are turned away at the limit of open files; raise it (ulimit -Hn)"
-                .to_owned(),
-        });
+        let text = "devices are turned away at the limit of open files; raise it (ulimit -Hn)";
+        add_plain(Severity::Degraded, text.to_owned());
     }
 
-    found.extend(advertised::problems(node).into_iter().map(|text| Advisory {
-        severity: Severity::Degraded,
-        text,
-    }));
+    for text in advertised::problems(node) {
+        add_plain(Severity::Degraded, text);
+    }
 
     if let Some(text) = node.config.file_secrets.describe_exposed() {
-        found.insert(Advisory {
-            severity: Severity::Note,
-            text,
-        });
+        add_plain(Severity::Note, text);
     }
     for key in node.config.empty_proxy_lists() {
-        found.insert(Advisory {
-            severity: Severity::Note,
-            text: format!(
-                "{key} is empty, so any client that reaches the listener can claim any address; list the proxies"
-            ),
-        });
+        let text = format!(
+            "{key} is empty, so any client that reaches the listener can claim any address; list the proxies"
+        );
+        add_plain(Severity::Note, text);
     }
 
     let held = node.core.maintenance.describe_held_topics();
-    found.extend(held.into_iter().map(|text| Advisory {
-        severity: Severity::Degraded,
-        text,
-    }));
+    found.extend(held.into_iter().map(|text| (Severity::Degraded, text)));
     found
 }

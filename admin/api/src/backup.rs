@@ -85,7 +85,8 @@ pub(super) async fn list(call: Call) -> Reply {
     let operator = call.operator()?;
     let mut backups = operator.backups().await?;
     let rights = call.rights()?;
-    rights.redact_text(&mut backups.reason);
+    let marked = [backups.state.mark(&backups.reason)];
+    rights.redact_text(&mut backups.reason, &marked, "The backups have failed");
     if let Some(job) = &mut backups.last_job {
         redact_job(rights, job);
     }
@@ -96,8 +97,12 @@ pub(super) async fn list(call: Call) -> Reply {
 }
 
 fn redact_job(rights: Rights<'_>, job: &mut JobStatus) {
-    for text in job.warnings.iter_mut().chain(&mut job.error) {
-        rights.redact_text(text);
+    let marked = std::mem::take(&mut job.marked_texts);
+    for warning in &mut job.warnings {
+        rights.redact_text(warning, &marked, "the backup or restore has a warning");
+    }
+    if let Some(error) = &mut job.error {
+        rights.redact_text(error, &marked, "the backup or restore has failed");
     }
     if let Some(backup) = &mut job.backup {
         redact_backup(rights, backup);

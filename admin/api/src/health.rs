@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use mainstem_broker::Rights;
 use mainstem_env::Timeline;
 use mainstem_metadata::{Complete, FeatureLevel, Image};
 use mainstem_record::BrokerId;
@@ -10,13 +11,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Admin, Started,
-    advisory::{self, Advisory},
     attention::{Attention, Kind, Severity},
     call::Call,
     comparison,
     debug::{self, File},
+    findings::Findings,
     reply::{Reply, as_json},
-    status::faults_of,
 };
 
 /// The timeout for the other nodes to report their status.
@@ -52,8 +52,8 @@ pub struct Health {
 #[derive(Deserialize)]
 struct Status {
     not_ready_because: Vec<String>,
-    degraded: Vec<String>,
-    advisories: BTreeSet<Advisory>,
+    #[serde(flatten)]
+    findings: Findings,
 }
 
 fn partitions(count: u64, severity: Severity, state: &str) -> Option<Attention> {
@@ -99,14 +99,18 @@ fn not_ready(node: BrokerId, severity: Severity, reasons: &[String]) -> Vec<Atte
     reasons.iter().map(finding).collect()
 }
 
-fn degraded(node: BrokerId, faults: &[String]) -> Vec<Attention> {
-    let finding = |fault: &String| Attention::of_fault(node, fault);
-    faults.iter().map(finding).collect()
-}
-
-fn advisories(node: BrokerId, advisories: &BTreeSet<Advisory>) -> Vec<Attention> {
-    let finding = |advisory| Attention::of_advisory(node, advisory);
-    advisories.iter().map(finding).collect()
+/// Converts a node's faults and advisories, which are the only findings that can name a topic.
+fn reported(node: BrokerId, findings: Findings, rights: Rights<'_>) -> Vec<Attention> {
+    let shown = findings.shown_to(rights);
+    let faults = shown
+        .degraded
+        .iter()
+        .map(|fault| Attention::of_fault(node, fault));
+    let advisories = shown
+        .advisories
+        .iter()
+        .map(|advisory| Attention::of_advisory(node, advisory));
+    faults.chain(advisories).collect()
 }
 
 /// Describes the last step of the cluster's time, if it is recent.
@@ -153,7 +157,11 @@ pub(super) fn other_nodes(here: &Started) -> BTreeSet<BrokerId> {
 }
 
 /// Collects the faults of all other nodes.
-async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<Attention> {
+async fn faults_of_others(
+    admin: &Arc<Admin>,
+    here: &Started,
+    rights: Rights<'_>,
+) -> Vec<Attention> {
     let env = &here.core.env;
     let image = here.core.image();
     let mut faults = Vec::new();
@@ -182,8 +190,7 @@ async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<Attention> 
                     Severity::Degraded,
                     &status.not_ready_because,
                 ));
-                faults.extend(degraded(node, &status.degraded));
-                faults.extend(advisories(node, &status.advisories));
+                faults.extend(reported(node, status.findings, rights));
                 continue;
             }
             Ok(Ok(Err(why))) => why,
@@ -199,8 +206,9 @@ async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<Attention> 
 pub(super) async fn health(call: Call) -> Reply {
     let admin = call.admin().clone();
     let here = admin.node()?;
+    let rights = call.rights()?;
     let (mut found, differences) = tokio::join!(
-        faults_of_others(&admin, here),
+        faults_of_others(&admin, here, rights),
         comparison::differences(here)
     );
 
@@ -245,8 +253,7 @@ pub(super) async fn health(call: Call) -> Reply {
         found.extend(partitions(count, severity, state));
     }
 
-    found.extend(degraded(me, &faults_of(here)));
-    found.extend(advisories(me, &advisory::of_node(here)));
+    found.extend(reported(me, Findings::of(here), rights));
     found.extend(differences.iter().map(|difference| {
         let predicate = difference.predicate();
         Attention::of_node(difference.node, Severity::Degraded, &predicate).into_advisory()
@@ -261,9 +268,7 @@ pub(super) async fn health(call: Call) -> Reply {
         found.push(Attention::of_cluster(Kind::Clock, Severity::Note, text));
     }
 
-    let rights = call.rights()?;
     for finding in &mut found {
-        rights.redact_text(&mut finding.text);
         if finding.advisory && image.feature_level < FeatureLevel::V6 {
             finding.severity = Severity::Note;
         }

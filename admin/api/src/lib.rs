@@ -32,6 +32,7 @@ mod connection;
 mod console;
 pub mod debug;
 mod dispatch;
+mod findings;
 mod groups;
 pub mod health;
 pub mod links;

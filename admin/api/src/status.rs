@@ -17,7 +17,7 @@ use super::{
     call::Call,
     reply::{Reply, as_json},
 };
-use crate::{advisory, cluster_status, openmetrics};
+use crate::{cluster_status, findings::Findings, openmetrics};
 
 pub(super) fn metrics(admin: &Admin, headers: &HeaderMap) -> Response {
     if let Some(node) = admin.node.get() {
@@ -45,7 +45,8 @@ pub(super) fn readyz(admin: &Admin) -> Reply {
     }
     // A node stays ready if only some partitions are degraded, so that it is not taken out of
     // service.
-    Ok(ready_text(&node.core.degraded(), node.security.is_some()).into_response())
+    let degraded = Vec::from_iter(node.core.degraded().iter().map(ToString::to_string));
+    Ok(ready_text(&degraded, node.security.is_some()).into_response())
 }
 
 /// Builds the body of `/readyz`. Anyone may read that, so with security on the text names no topic.
@@ -60,36 +61,22 @@ fn ready_text(degraded: &[String], is_secured: bool) -> String {
 }
 
 pub(super) fn status(call: &Call) -> Reply {
-    let rights = call.rights()?;
-    let mut status = status_of(call.admin().node()?);
-    for fault in status["degraded"].as_array_mut().into_iter().flatten() {
-        if let Value::String(text) = fault {
-            rights.redact_text(text);
-        }
-    }
-    for advisory in status["advisories"].as_array_mut().into_iter().flatten() {
-        if let Value::String(text) = &mut advisory["text"] {
-            rights.redact_text(text);
-        }
-    }
-    Ok(as_json(&status))
+    let node = call.admin().node()?;
+    let findings = Findings::of(node).shown_to(call.rights()?);
+    Ok(as_json(&status_with(node, &findings)))
 }
 
-/// Lists the faults that leave a node ready: those of the core, of the links and of the backups.
-/// `/readyz` omits the last two, whose cause usually lies outside the cluster. A new kind of fault
-/// belongs in [`advisory`] instead.
-pub(super) fn faults_of(node: &Started) -> Vec<String> {
-    let mut faults = node.core.degraded();
-    if let Some(links) = &node.links {
-        faults.extend(links.faults());
-    }
-    if let Some(broker) = &node.broker {
-        faults.extend(broker.backup_fault());
-    }
-    faults
-}
-
+/// Builds the status for other nodes and for the debug bundle, which hides no topic.
 pub(super) fn status_of(node: &Started) -> Value {
+    let findings = Findings::of(node);
+    let mut status = status_with(node, &findings);
+    if !findings.marked_texts.is_empty() {
+        status["marked_texts"] = json!(findings.marked_texts);
+    }
+    status
+}
+
+fn status_with(node: &Started, findings: &Findings) -> Value {
     let image = node.core.image();
     let metadata = node.metadata.health();
     let shards: Vec<_> = node
@@ -122,8 +109,8 @@ pub(super) fn status_of(node: &Started) -> Value {
         "user_partitions": user_topics().map(|topic| topic.partitions.len()).sum::<usize>(),
         "partitions": node.log.partitions().len(),
         "failed_shards": shards,
-        "degraded": faults_of(node),
-        "advisories": advisory::of_node(node),
+        "degraded": findings.degraded,
+        "advisories": findings.advisories,
         "metadata": {
             "leader": metadata.leader,
             "term": metadata.term,

@@ -57,17 +57,15 @@ pub(super) fn restoring(call: &Call) -> Reply {
     let mut status = status.ok_or_else(none)?;
 
     let rights = call.rights()?;
-    let count = status.topics.len();
     status
         .topics
         .retain(|outcome| rights.may_describe_topic(&outcome.topic));
-    // Some warnings list topics in a form that cannot be redacted.
-    if status.topics.len() < count {
-        status.warnings.clear();
-    }
 
-    for text in status.warnings.iter_mut().chain(&mut status.error) {
-        rights.redact_text(text);
+    for warning in &mut status.warnings {
+        rights.redact_text(warning, &status.marked_texts, "the restore has a warning");
+    }
+    if let Some(error) = &mut status.error {
+        rights.redact_text(error, &status.marked_texts, "the restore has failed");
     }
     Ok(as_json(&status))
 }

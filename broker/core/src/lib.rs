@@ -102,6 +102,7 @@ pub use crate::{
     topics::{
         CreatedTopic, MutationQuota, NewPartitionsRequest, NewTopicRequest, TopicError, TopicRef,
         configs::{AlterOp, ConfigEntry, ConfigResource, ConfigSource},
+        text::TopicText,
     },
     transaction::{Producer, TransactionRef},
 };

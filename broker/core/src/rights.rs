@@ -16,7 +16,7 @@ use crate::{
     core::Core,
     internal_topics::{self, Access},
     node::LocalNode,
-    topics::redact::{HIDDEN, redact},
+    topics::text::{HIDDEN, TopicText, redact},
 };
 
 /// The name of the one Cluster resource.
@@ -50,6 +50,8 @@ pub trait Authorize: Send + Sync {
         operation: Operation,
         resource: Resource<'_>,
     ) -> bool;
+    /// Whether the caller may describe a topic of any name, also one that does not exist.
+    fn describes_every_topic(self: Arc<Self>, caller: &Caller) -> bool;
     /// Audits and counts a denial.
     fn denied(&self, caller: &Caller, operation: Operation, resource: Resource<'_>);
 }
@@ -225,12 +227,23 @@ impl Rights<'_> {
         }
     }
 
-    /// Like [`Rights::redact_name`], for each `topic NAME` and `partition NAME-INDEX` in the text
-    /// of a fault or a job.
-    pub fn redact_text(self, text: &mut String) {
-        if let Some((authorization, _)) = self.0 {
-            let image = authorization.node.image();
-            *text = redact(text, &image, |name| self.may_describe_topic(name));
+    /// Hides the topics that the caller may not describe in the text of a fault or a job.
+    ///
+    /// A text that is not among `marked` may name any topic. Unless the caller may describe every
+    /// topic, such a text becomes `KIND (details hidden)`, where `kind` says what has failed.
+    pub fn redact_text(self, text: &mut String, marked: &[TopicText], kind: &str) {
+        if !self.may_describe_every_topic() {
+            *text = redact(text, marked, kind, |name| self.may_describe_topic(name));
+        }
+    }
+
+    fn may_describe_every_topic(self) -> bool {
+        let Some((authorization, caller)) = self.0 else {
+            return true;
+        };
+        match authorization.authorizer.get().map(Weak::upgrade) {
+            Some(acls) => acls.is_some_and(|acls| acls.describes_every_topic(caller)),
+            None => true,
         }
     }
 

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use mainstem_broker_core::{Core, ErrorCode, TopicError, tier::RouteConflict};
+use mainstem_broker_core::{Core, ErrorCode, TopicError, TopicText, tier::RouteConflict};
 use mainstem_log::PartitionError;
 use mainstem_metadata::{ApplyError, ProposeError};
 use mainstem_record::{BrokerId, PartitionId, PartitionName};
@@ -198,6 +198,39 @@ pub(super) enum ClusterUse {
     OffsetsOrSessions,
     #[error("it has had share groups")]
     ShareGroups,
+}
+
+impl BackupError {
+    /// Returns the error's text with its topic names. A variant that is not listed stays unmarked.
+    pub(super) fn text(&self) -> TopicText {
+        match self {
+            Self::UnknownTopic(name)
+            | Self::TooManyPacks(name)
+            | Self::TopicNotInBackup(name)
+            | Self::NeedsTierRestore(name)
+            | Self::CorruptRecords(MissingRange { topic: name, .. })
+            | Self::InUse(ClusterUse::Topic(name) | ClusterUse::NameTaken(name)) => {
+                TopicText::about(name, self)
+            }
+            Self::JobRunning
+            | Self::Stopping
+            | Self::Restoring
+            | Self::PrivateTmp(_)
+            | Self::NoCut
+            | Self::Overtaken
+            | Self::Locked(_)
+            | Self::NotListed
+            | Self::ForeignWriter
+            | Self::UnknownBackup
+            | Self::AlreadyRestored
+            | Self::NeedsSecurity
+            | Self::OtherRestore
+            | Self::OtherBackup
+            | Self::OtherNode
+            | Self::TakenOver => TopicText::plain(self),
+            _ => self.to_string().into(),
+        }
+    }
 }
 
 /// Builds the error for a partition that cannot be read or written at present.

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
-use mainstem_broker_core::{Caller, TopicError};
+use mainstem_broker_core::{Caller, TopicError, TopicText};
 use mainstem_env::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -37,6 +37,9 @@ pub struct JobStatus {
     /// The reason why the backup or restore has failed. `None` while the job runs, and after a
     /// success.
     pub error: Option<String>,
+    /// The warnings and the error with their topic names. Only other nodes get this list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub marked_texts: Vec<TopicText>,
 }
 
 /// A node's newest backup or restore job, as sent to other nodes.
@@ -67,7 +70,7 @@ struct Latest {
     failed_start: Option<JobStatus>,
     /// The problem with the scheduled backups that the schedule's last check has found. `None` if
     /// there is none, or if this node does not run the schedule.
-    fault: Option<String>,
+    fault: Option<TopicText>,
     /// The monotonic time at which this node's last backup or restore job began.
     begun: Duration,
 }
@@ -111,7 +114,7 @@ impl Job {
         self.0.lock().failed_start = status;
     }
 
-    pub(super) fn set_fault(&self, fault: Option<String>) {
+    pub(super) fn set_fault(&self, fault: Option<TopicText>) {
         self.0.lock().fault = fault;
     }
 
@@ -127,11 +130,13 @@ impl Job {
         });
     }
 
-    pub(super) fn warn(&self, warning: String) {
+    pub(super) fn warn(&self, warning: impl Into<TopicText>) {
+        let warning: TopicText = warning.into();
         tracing::warn!(%warning, "backup or restore has a warning");
         self.update(|status| {
             if status.warnings.len() < WARNINGS_MAX {
-                status.warnings.push(warning);
+                status.warnings.push(warning.to_string());
+                status.marked_texts.push(warning);
             }
         });
     }
@@ -239,9 +244,9 @@ impl Broker {
 
     /// Describes the fault of the scheduled backups, if this node takes them, without a request to
     /// the store. The text begins with `backup: `.
-    pub fn backup_fault(&self) -> Option<String> {
+    pub fn backup_fault(&self) -> Option<TopicText> {
         let fault = self.job.0.lock().fault.clone()?;
-        Some(format!("backup: {fault}"))
+        Some(TopicText::plain("backup: ").then(fault))
     }
 
     pub(super) fn archive(&self, url: Option<&str>) -> Result<Archive, BackupError> {
@@ -300,7 +305,10 @@ impl Broker {
                 status.step = None;
                 match result {
                     Ok(backup) => status.backup = Some(backup),
-                    Err(error) => status.error = Some(error.to_string()),
+                    Err(error) => {
+                        status.error = Some(error.to_string());
+                        status.marked_texts.push(error.text());
+                    }
                 }
             });
         });

@@ -145,7 +145,7 @@ impl Broker {
             .await?
             .is_some()
         {
-            job.warn(DISPUTE_WARNING.to_owned());
+            job.warn(DISPUTE_WARNING);
         }
 
         job.begin_step("verifying the backup", 0);

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use mainstem_broker_core::TopicText;
 use mainstem_broker_security::rfc3339;
 use mainstem_metadata::Image;
 use serde::{Deserialize, Serialize};
@@ -71,6 +72,20 @@ pub(super) struct Listing {
     standing: Standing,
     /// True if the cluster was restored, and nobody has taken a backup into the store since.
     pub(super) is_paused: bool,
+}
+
+// === impl BackupState ===
+
+impl BackupState {
+    /// Marks the sentence that explains this state. Only that of a failure quotes an error, which
+    /// may name any topic.
+    pub fn mark(self, reason: &str) -> TopicText {
+        if self == Self::Failed {
+            reason.to_owned().into()
+        } else {
+            TopicText::plain(reason)
+        }
+    }
 }
 
 // === impl Listing ===

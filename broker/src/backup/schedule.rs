@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use mainstem_broker_core::gauges::count;
+use mainstem_broker_core::{TopicText, gauges::count};
 use mainstem_config::TierUrl;
 use mainstem_env::metric;
 use mainstem_metadata::Image;
@@ -112,11 +112,13 @@ impl Schedule {
             let failure = self.look().await.err().map(|error| {
                 tracing::warn!(%error, "failed to start the scheduled backup");
                 self.failing.set(1);
-                let text = format!("failed to start the scheduled backup: {error}");
+                let text =
+                    TopicText::plain("failed to start the scheduled backup: ").then(error.text());
                 self.broker.job.set_fault(Some(text.clone()));
                 JobStatus {
                     id: Uuid::from_bytes(core.env.random_uuid()),
-                    error: Some(text),
+                    error: Some(text.to_string()),
+                    marked_texts: vec![text],
                     ..JobStatus::default()
                 }
             });
@@ -184,7 +186,7 @@ impl Schedule {
         let fault = match self.broker.judge(&listing, interval_ms) {
             // The first backup is due, and either arrives or fails.
             (BackupState::Good | BackupState::None, _) => None,
-            (_, reason) => Some(reason),
+            (state, reason) => Some(state.mark(&reason)),
         };
         self.broker.job.set_fault(fault);
 

@@ -148,7 +148,7 @@ impl Broker {
                 .await?
                 .is_some()
             {
-                job.warn(DISPUTE_WARNING.to_owned());
+                job.warn(DISPUTE_WARNING);
             }
             lock.finish_pruning().await?;
 

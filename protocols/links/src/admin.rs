@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mainstem_broker::{Broker, Caller, FeatureLevel, Image, LinkResponder, leader_of, op};
-use mainstem_broker_core::query::common::Error;
+use mainstem_broker_core::{TopicText, query::common::Error};
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
     TopicOrigin,
@@ -35,6 +35,8 @@ const PROBE_WAIT: Duration = Duration::from_secs(9);
 const ORDER_WAIT: Duration = Duration::from_secs(9);
 /// The time that a node waits for a link to start in the requested revision.
 const START_WAIT: Duration = Duration::from_secs(4);
+/// The last error of a link whose node does not answer.
+const UNREPORTED: &str = "no node reports that it runs the link";
 
 /// The options of `link add` that are not part of the link's definition.
 #[derive(Debug, Clone, Copy)]
@@ -131,7 +133,7 @@ async fn probe(
     };
     let reason = match node.env().timeout(PROBE_WAIT, probe).await {
         Ok(Ok(())) => return Ok(Answer::Reachable),
-        Ok(Err(failure)) => failure.reason,
+        Ok(Err(failure)) => failure.reason.to_string(),
         Err(_) => format!("{} did not answer within {PROBE_WAIT:?}", spec.url),
     };
 
@@ -163,7 +165,7 @@ impl Links {
     }
 
     /// Describes each link of this node that needs an operator. Each text begins with `link NAME `.
-    pub fn faults(&self) -> Vec<String> {
+    pub fn faults(&self) -> Vec<TopicText> {
         self.0.faults()
     }
 
@@ -180,20 +182,24 @@ impl Links {
     /// the set-aside messages. The link's options stay.
     pub fn shown_to(&self, caller: &Caller, mut link: LinkInfo) -> LinkInfo {
         let status = &mut link.status;
+        let rights = self.0.node.rights(caller);
+        let marked = std::mem::take(&mut status.marked_texts);
+        let mut hides_record = false;
         if let Some(topic) = status.named_topic.take()
             && !self.0.broker.mqtt().admin().may_describe(caller, &topic)
         {
             status.last_error =
                 Some("a message was rejected; you may not describe its topic".to_owned());
-            status.blocked_record = status
-                .blocked_record
-                .as_ref()
-                .map(|_| "(hidden)".to_owned());
+            hides_record = true;
+        } else if let Some(error) = &mut status.last_error {
+            let whole = error.clone();
+            rights.redact_text(error, &marked, "the link has failed");
+            hides_record = *error != whole;
         }
 
-        let rights = self.0.node.rights(caller);
-        if let Some(error) = &mut status.last_error {
-            rights.redact_text(error);
+        // The record's name contains the topic that the error is about.
+        if hides_record && let Some(record) = &mut status.blocked_record {
+            "(hidden)".clone_into(record);
         }
 
         let broker = &self.0.broker;
@@ -441,7 +447,7 @@ impl Links {
         if tries {
             selection
                 .check()
-                .map_err(|failure| Error::Invalid(failure.reason))?;
+                .map_err(|failure| Error::Invalid(failure.reason.to_string()))?;
             let request = Request::Probe(name.to_owned(), Box::new(spec.clone()), known);
             self.ask(name, request).await?;
         }
@@ -585,7 +591,8 @@ impl Links {
                 } else {
                     State::Connecting
                 },
-                last_error: Some("no node reports that it runs the link".to_owned()),
+                last_error: Some(UNREPORTED.to_owned()),
+                marked_texts: vec![UNREPORTED.into()],
                 ..Status::default()
             });
             LinkInfo {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_broker_core::TopicText;
 use serde::{Deserialize, Serialize};
 
 use crate::LinkSpec;
@@ -46,6 +47,9 @@ pub struct Status {
     /// The MQTT topic of a message that the two fields above name; see [`crate::Links::shown_to`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named_topic: Option<String>,
+    /// `last_error` with its Kafka topic names. Only other nodes get this list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub marked_texts: Vec<TopicText>,
     /// The unacknowledged records, and the unread records of the link's partitions.
     pub lag_records: Option<u64>,
     /// The age of the first unacknowledged record.

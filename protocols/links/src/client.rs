@@ -40,7 +40,7 @@ impl Endpoint {
 
 impl From<Failure> for ClientError {
     fn from(failure: Failure) -> Self {
-        Self(failure.reason)
+        Self(failure.reason.to_string())
     }
 }
 

@@ -3,13 +3,24 @@
 
 use std::fmt::Display;
 
+use mainstem_broker_core::TopicText;
+
+/// Like `format!`, for a reason that names no topic. Every operator sees such a reason, whereas a
+/// `String` is shown only to those who may describe every topic.
+macro_rules! plain {
+    ($($arguments:tt)*) => {
+        mainstem_broker_core::TopicText::plain(format!($($arguments)*))
+    };
+}
+pub(crate) use plain;
+
 /// The longest reason, in bytes. A reason may quote the remote.
 const REASON_BYTES_MAX: usize = 1000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
     /// The text that the operator sees.
-    pub(crate) reason: String,
+    pub(crate) reason: TopicText,
     /// Whether the failure lasts until an operator acts.
     pub(crate) is_blocked: bool,
     /// The record that `link skip` would pass.
@@ -20,9 +31,9 @@ pub(crate) struct Failure {
 
 impl Failure {
     /// A transient failure.
-    pub(crate) fn retry(reason: impl Display) -> Self {
-        let mut reason = reason.to_string();
-        reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+    pub(crate) fn retry(reason: impl Into<TopicText>) -> Self {
+        let mut reason: TopicText = reason.into();
+        reason.truncate(REASON_BYTES_MAX);
         Self {
             reason,
             is_blocked: false,
@@ -32,11 +43,16 @@ impl Failure {
     }
 
     /// A rejection that an operator can fix.
-    pub(crate) fn blocked(reason: impl Display) -> Self {
+    pub(crate) fn blocked(reason: impl Into<TopicText>) -> Self {
         Self {
             is_blocked: true,
             ..Self::retry(reason)
         }
+    }
+
+    /// Like [`Self::blocked`], for an error that may name any topic.
+    pub(crate) fn blocked_by(error: impl Display) -> Self {
+        Self::blocked(error.to_string())
     }
 
     /// Records that the failure names a message's local MQTT topic, which not every operator may
@@ -49,7 +65,7 @@ impl Failure {
     }
 
     /// The rejection of one record.
-    pub(crate) fn blocked_at(record: impl Display, reason: impl Display) -> Self {
+    pub(crate) fn blocked_at(record: impl Display, reason: impl Into<TopicText>) -> Self {
         Self {
             record: Some(record.to_string()),
             ..Self::blocked(reason)

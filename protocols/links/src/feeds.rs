@@ -16,7 +16,7 @@ use std::{
 };
 
 use mainstem_broker::{Image, Isolation, RetainedRecord};
-use mainstem_broker_core::routing::Reader;
+use mainstem_broker_core::{TopicText, routing::Reader};
 use mainstem_broker_follower::{Begin, LogFollower, NextRead, StartAt, TailPosition, TopicTails};
 use mainstem_log::{Read, ReadError};
 use mainstem_metadata::links::Link;
@@ -148,11 +148,11 @@ impl Feeds {
         let image = selection.node.image();
         for (id, backlog) in &checkpoint.backlogs {
             if image.topic_by_id(*id).is_none() {
-                let topic = format!("topic {}", backlog.name);
+                let topic = TopicText::plain("topic ").then_topic(&backlog.name);
                 if backlog.is_read {
                     counters.deleted(&topic);
                 }
-                counters.lost_with(&topic, backlog.unsent);
+                counters.lost_with(topic, backlog.unsent);
             }
         }
 
@@ -415,10 +415,10 @@ impl Feeds {
     ) {
         let is_blind = feeds.values().any(|feed| feed.reader.is_none());
         for backlog in backlogs.values() {
-            let topic = format!("topic {}", backlog.name);
+            let topic = TopicText::plain("topic ").then_topic(&backlog.name);
             self.counters.deleted(&topic);
             if backlog.unsent > 0 || is_blind {
-                self.counters.lost_with(&topic, backlog.unsent);
+                self.counters.lost_with(topic, backlog.unsent);
             }
         }
     }

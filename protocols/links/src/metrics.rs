@@ -9,13 +9,16 @@ use std::{
     },
 };
 
-use mainstem_broker_core::gauges::count;
+use mainstem_broker_core::{TopicText, gauges::count};
 use mainstem_env::metric;
 use mainstem_mqtt::link::UNCERTAINTY_PROPERTY;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Registry};
 
-use crate::api::{State, Status};
+use crate::{
+    api::{State, Status},
+    failure::plain,
+};
 
 /// The reason for which a record is not copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,9 +68,9 @@ pub(crate) struct Counters {
     deleted_topics: IntCounter,
     pub(crate) lost_sessions: IntCounter,
     /// The loss from the last deletion of a topic, for the link's last error.
-    deletion: Arc<Mutex<Option<String>>>,
+    deletion: Arc<Mutex<Option<TopicText>>>,
     /// The last report of retained deletions that a remote does not get, for the link's last error.
-    missed_deletions: Arc<Mutex<Option<String>>>,
+    missed_deletions: Arc<Mutex<Option<TopicText>>>,
     /// The highest uncertainty of a time that the link has sent, for the link's last error.
     uncertainty_s: Arc<AtomicU64>,
 }
@@ -225,13 +228,14 @@ impl Counters {
     }
 
     /// Reports the deletion of a topic that the link reads.
-    pub(crate) fn deleted(&self, topic: &str) {
+    pub(crate) fn deleted(&self, topic: &dyn Display) {
         self.deleted_topics.inc();
+        let topic = topic.to_string();
         tracing::warn!(link = %self.link, topic, "a topic that the link reads was deleted");
     }
 
     /// Counts the `unsent` records that a deleted topic had when the link last saw the topic's end.
-    pub(crate) fn lost_with(&self, topic: &str, unsent: u64) {
+    pub(crate) fn lost_with(&self, topic: TopicText, unsent: u64) {
         let how = match unsent {
             0 => String::new(),
             _ => {
@@ -239,14 +243,14 @@ impl Counters {
                 format!(" with at least {unsent} unread offsets")
             }
         };
-        let text = format!("the {topic} was deleted{how}; the link may not have copied all of it");
-        *self.deletion.lock() = Some(text);
+        let loss = plain!(" was deleted{how}; the link may not have copied all of it");
+        *self.deletion.lock() = Some(plain!("the ").then(topic).then(loss));
     }
 
     /// Reports that the link cannot send all retained deletions that `remote` has missed.
     pub(crate) fn missed_deletions(&self, remote: &str) {
         tracing::warn!(link = %self.link, remote, "link cannot send all retained deletions that its remote has missed");
-        let text = format!(
+        let text = plain!(
             "{remote} may retain messages that were deleted while the link was at another address; \
              delete them there"
         );
@@ -263,10 +267,10 @@ impl Counters {
 
     /// The last [`Counters::lost_with`], the last [`Counters::missed_deletions`] and the highest
     /// [`Counters::uncertain_time`], in words.
-    pub(crate) fn losses(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn losses(&self) -> impl Iterator<Item = TopicText> {
         let uncertainty = match self.uncertainty_s.load(Ordering::Relaxed) {
             0 => None,
-            seconds => Some(format!(
+            seconds => Some(plain!(
                 "some records were sent with a time that may be wrong by up to {seconds} s; they have \
                  the header {UNCERTAINTY_PROPERTY}"
             )),

@@ -14,7 +14,7 @@ use mainstem_broker_core::routing::wire::{Claim, Guard, GuardKind};
 use mainstem_record::LeaderEpoch;
 use parking_lot::Mutex;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, plain};
 
 /// The pause between the checks of a node that may be fenced. The supervisor stops the link if that lasts.
 const FENCED_PAUSE: Duration = Duration::from_millis(20);
@@ -63,7 +63,7 @@ impl Ownership {
     pub(crate) async fn confirm(&self) -> Result<(), Failure> {
         if self.may_move() {
             self.node.newest_image().await.map_err(|error| {
-                Failure::retry(format!(
+                Failure::retry(plain!(
                     "failed to confirm that this node runs the link: {error}"
                 ))
             })?;

@@ -11,12 +11,17 @@ use std::{
 };
 
 use mainstem_broker::LinkNode;
+use mainstem_config::password_of_file;
 use mainstem_env::{Env, Stream};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use self::tls::{Identity, TlsClient};
-use crate::{LinkSpec, failure::Failure, spec::Url};
+use crate::{
+    LinkSpec,
+    failure::{Failure, plain},
+    spec::Url,
+};
 
 /// The time that one host may take to resolve, to connect and to finish TLS.
 const CONNECT_WAIT: Duration = Duration::from_secs(10);
@@ -24,8 +29,6 @@ const CONNECT_WAIT: Duration = Duration::from_secs(10);
 const ADDRESS_WAIT: Duration = Duration::from_secs(3);
 /// The largest file of secrets.
 const FILE_BYTES_MAX: usize = 4 << 20;
-/// The longest password, which is MQTT's limit.
-const PASSWORD_BYTES_MAX: usize = 65_535;
 
 /// The slowest line that a link allows for has 32 kbit/s.
 const SLOW_BYTES_PER_MS: u64 = 4;
@@ -108,13 +111,13 @@ impl Remote {
             }
         });
         let connected = self.env.timeout(CONNECT_WAIT, connecting).await;
-        connected.map_err(|_| Failure::retry(format!("timed out connecting to {address}")))?
+        connected.map_err(|_| Failure::retry(plain!("timed out connecting to {address}")))?
     }
 
     async fn connect_tcp(&self, address: &str) -> Result<Box<dyn Stream>, Failure> {
         let net = &self.env.net;
         let unresolved = |why: &dyn std::fmt::Display| {
-            Failure::retry(format!("failed to resolve the name {address}: {why}"))
+            Failure::retry(plain!("failed to resolve the name {address}: {why}"))
         };
         let all = net
             .resolve(address)
@@ -130,28 +133,25 @@ impl Remote {
             }
         }
         let connected = net.connect(*last).await;
-        connected
-            .map_err(|error| Failure::retry(format!("failed to connect to {address}: {error}")))
+        connected.map_err(|error| Failure::retry(plain!("failed to connect to {address}: {error}")))
     }
 
-    /// Returns the first line of the password file, without a byte order mark. The file is read
-    /// for each connection, which allows rotation.
+    /// Returns the password. Its file is read for each connection, which allows rotation.
     pub(crate) async fn password(&self) -> Result<Option<Vec<u8>>, Failure> {
         let Some(file) = &self.spec.password_file else {
             return Ok(None);
         };
         let content = self.secret(file).await?;
-        let unmarked = content.strip_prefix("\u{feff}".as_bytes());
-        let mut bytes = unmarked.unwrap_or(&content).to_vec();
-        let end = bytes.iter().position(|byte| matches!(byte, b'\r' | b'\n'));
-        bytes.truncate(end.unwrap_or(bytes.len()));
-        if (1..=PASSWORD_BYTES_MAX).contains(&bytes.len()) {
-            Ok(Some(bytes))
-        } else {
-            Err(Failure::blocked(format!(
-                "the first line of {file} must have 1 to {PASSWORD_BYTES_MAX} bytes"
-            )))
+        let password = password_of_file(&content)
+            .map_err(|error| Failure::blocked(plain!("{file}: {error}")))?;
+
+        // A lone carriage return could end the line, or belong to the password.
+        if password.contains(&b'\r') {
+            return Err(Failure::blocked(plain!(
+                "{file}: the first line contains a carriage return: end lines with LF or CRLF"
+            )));
         }
+        Ok(Some(password.to_vec()))
     }
 
     async fn secret(&self, file: &str) -> Result<Vec<u8>, Failure> {
@@ -160,7 +160,7 @@ impl Remote {
         let path = dir.join(file);
         let climbs = file.split('/').any(|part| part == "..");
         if climbs || !path.starts_with(&dir) {
-            return Err(Failure::blocked(format!(
+            return Err(Failure::blocked(plain!(
                 "{file} is not in mainstem.link.secrets.dir, which is {}",
                 dir.display()
             )));
@@ -173,7 +173,7 @@ impl Remote {
             .blocking("link secret", read)
             .await
             .unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
-            .map_err(|error| Failure::blocked(format!("failed to read {name}: {error}")))
+            .map_err(|error| Failure::blocked(plain!("failed to read {name}: {error}")))
     }
 
     /// Reads the certificates of a PEM file. No error quotes the file's content.
@@ -181,7 +181,7 @@ impl Remote {
         let pem = self.secret(file).await?;
         let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
         let all = all.ok().filter(|all| !all.is_empty());
-        all.ok_or_else(|| Failure::blocked(format!("{file} holds no certificate in PEM")))
+        all.ok_or_else(|| Failure::blocked(plain!("{file} holds no certificate in PEM")))
     }
 
     /// Reads the link's own certificate chain and key, if configured.
@@ -192,7 +192,7 @@ impl Remote {
 
         let chain = self.certificates(cert).await?;
         let der = PrivateKeyDer::from_pem_slice(&self.secret(key).await?).map_err(|_| {
-            Failure::blocked(format!("{key} holds no unencrypted private key in PEM"))
+            Failure::blocked(plain!("{key} holds no unencrypted private key in PEM"))
         })?;
         Ok(Some((chain, der)))
     }

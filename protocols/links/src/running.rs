@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, fmt::Display, ops::Range, sync::Arc, time::Duration};
 
 use mainstem_broker::{Broker, Caller, FeatureLevel};
-use mainstem_broker_core::routing::wire::Guard;
+use mainstem_broker_core::{TopicText, routing::wire::Guard};
 use mainstem_env::Timeline;
 use mainstem_metadata::links::Link;
 use mainstem_record::{Offset, PartitionId};
@@ -16,7 +16,7 @@ use crate::{
     api::{State, Status},
     checkpoint::{Checkpoint, Received, SharedProducer},
     condition::{Condition, Moment, Transit},
-    failure::Failure,
+    failure::{Failure, plain},
     feeds::Feeds,
     kafka,
     loops::Marker,
@@ -306,7 +306,7 @@ impl Running {
             .map(|waited| waited.as_secs());
         let stall = match stalled_seconds {
             Some(seconds) if state == State::Stalled => {
-                Some(format!("the link has made no progress for {seconds} s"))
+                Some(plain!("the link has made no progress for {seconds} s"))
             }
             _ => None,
         };
@@ -317,16 +317,18 @@ impl Running {
         let could_set_aside =
             !spec::sets_aside(spec) && record.and_then(|name| self.outbox.find(name)).is_some();
         let advice = could_set_aside
-            .then(|| "with --on-reject set-aside, other messages would go on".to_owned());
-        let errors = stall
+            .then(|| plain!("with --on-reject set-aside, other messages would go on"));
+        let error = stall
             .into_iter()
             .chain(reason)
             .chain(advice)
-            .chain(self.counters.losses());
+            .chain(self.counters.losses())
+            .reduce(|first, second| first.then("; ").then(second));
 
         Status {
             state,
-            last_error: errors.reduce(|first, second| format!("{first}; {second}")),
+            last_error: error.as_ref().map(ToString::to_string),
+            marked_texts: Vec::from_iter(error),
             blocked_record: cause.as_ref().and_then(|cause| cause.record.clone()),
             named_topic: failure.and_then(|failure| failure.topic.clone()),
             lag_records: lags.map(|(out, inbound)| (out + pending).saturating_add(inbound)),
@@ -347,8 +349,8 @@ impl Running {
     }
 
     /// Describes the trouble of a link that needs an operator. The text begins with `link NAME `,
-    /// and names no topic, because its reader may lack the right to that topic.
-    pub(crate) fn fault(&self) -> Option<String> {
+    /// and names no MQTT topic, because its reader may lack the right to that topic.
+    pub(crate) fn fault(&self) -> Option<TopicText> {
         let now = self.remote.env.now();
         let (state, current_failure) = self.state();
         let (set_aside, _) = self.set_aside.summary();
@@ -375,8 +377,8 @@ impl Running {
             _ => current_failure.as_ref(),
         };
         Some(match cause.filter(|cause| cause.topic.is_none()) {
-            Some(cause) => format!("link {} {trouble}: {}", self.name, cause.reason),
-            None => format!("link {} {trouble}", self.name),
+            Some(cause) => plain!("link {} {trouble}: ", self.name).then(cause.reason.clone()),
+            None => plain!("link {} {trouble}", self.name),
         })
     }
 

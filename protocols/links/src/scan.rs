@@ -1,7 +1,7 @@
 //! Reads the MQTT messages in a range of one partition, without moving the link's position.
 
 use mainstem_broker::{Image, Isolation};
-use mainstem_broker_core::routing::Reader;
+use mainstem_broker_core::{TopicText, routing::Reader};
 use mainstem_log::{LabelFilters, Read, ReadError};
 use mainstem_record::Offset;
 
@@ -25,7 +25,7 @@ pub(crate) struct Scan<'a> {
 }
 
 fn unreadable(source: &Source) -> Failure {
-    Failure::retry(format!("failed to read topic {}", source.topic))
+    Failure::retry(TopicText::plain("failed to read topic ").then_topic(&source.topic))
 }
 
 impl<'a> Scan<'a> {

@@ -11,7 +11,7 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex};
 
 use crate::{
     LinkSpec,
-    failure::Failure,
+    failure::{Failure, plain},
     loops::Marker,
     outbox::{Body, Outgoing},
     spec::{Kind, prefixed},
@@ -120,11 +120,11 @@ impl Selection {
         let is_built_in =
             user.is_anonymous() || user.name() == self.node.config().security.bootstrap_user;
         if !is_built_in && security.users().id_of(user.name()).is_none() {
-            return Err(Failure::blocked(format!("the local {user} does not exist")));
+            return Err(Failure::blocked(plain!("the local {user} does not exist")));
         }
 
         if security.bans().is_banned(&self.caller) {
-            Err(Failure::blocked(format!(
+            Err(Failure::blocked(plain!(
                 "the local {user}, or the client id {}, is banned",
                 self.caller.client_id
             )))
@@ -159,7 +159,7 @@ impl Selection {
     pub(crate) fn check(&self) -> Result<(), Failure> {
         self.check_user()?;
         if let Some(view) = &self.view {
-            view.may_read(None).map_err(Failure::blocked)?;
+            view.may_read(None).map_err(Failure::blocked_by)?;
         }
         let rights = self.node.rights(&self.caller);
         let denied = self
@@ -167,10 +167,11 @@ impl Selection {
             .iter()
             .find(|name| !rights.allows(Operation::Read, Resource::Topic(name)));
         match denied {
-            Some(name) => Err(Failure::blocked(format!(
-                "the local {} is not allowed to read the topic {name}",
-                self.caller.principal
-            ))),
+            Some(name) => {
+                let user = &self.caller.principal;
+                let reason = plain!("the local {user} is not allowed to read the topic ");
+                Err(Failure::blocked(reason.then_topic(name)))
+            }
             None => Ok(()),
         }
     }
@@ -220,7 +221,7 @@ impl Selection {
         match (&self.view, &record.body) {
             (Some(view), Body::Message(message)) => {
                 let stored = (&**message, record.source.partition.topic);
-                view.may_read(Some(stored)).map_err(Failure::blocked)
+                view.may_read(Some(stored)).map_err(Failure::blocked_by)
             }
             _ => Ok(true),
         }

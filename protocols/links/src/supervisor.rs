@@ -5,6 +5,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mainstem_broker::{Broker, Image, LinkCalls, LinkNode, LinkStore};
+use mainstem_broker_core::TopicText;
 use mainstem_metadata::links::Link;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -232,7 +233,7 @@ impl Supervisor {
     }
 
     /// Describes each link of this node that needs an operator.
-    pub(crate) fn faults(&self) -> Vec<String> {
+    pub(crate) fn faults(&self) -> Vec<TopicText> {
         let all: Vec<_> = self.running.borrow().values().cloned().collect();
         all.iter().filter_map(|link| link.fault()).collect()
     }

@@ -159,3 +159,44 @@ def test_a_fault_names_a_topic_only_to_those_who_may_describe_it(secured, broker
         (whole,) = admin.get(path)[key]
         assert whole.endswith("the topic ward")
         assert viewer.get(path)[key] == [whole.replace("ward", "(hidden)")]
+
+
+def test_a_name_is_hidden_as_a_name_and_not_as_a_word(make_secured, broker):
+    node = make_secured("internal-words")
+    viewer = Api(node, basic("viewer", node.add_user("viewer")))
+    node.allow("User:viewer", "describe", "--cluster")
+    node.allow("User:viewer", "describe", "--topic", "reader")
+    # Both names contain a word of the fault's text, and the hidden one is a part of the other.
+    for link, topic in (("first", "read"), ("second", "reader")):
+        Api(node).post("/topics/create", name=topic)
+        options = ("--out", topic, "--as", "viewer", "--no-check")
+        node.cli("link", "add", link, "--url", f"kafka://{broker.bootstrap}", *options)
+        wait_link(node, link, "it is blocked", lambda link: link["state"] == "blocked")
+
+    status = viewer.get("/status")
+    assert "marked_texts" not in status
+    first, second = sorted(status["degraded"])
+    assert first.endswith("is not allowed to read the topic (hidden)")
+    assert second.endswith("is not allowed to read the topic reader")
+
+
+def test_unmarked_words_are_shown_only_to_those_who_may_describe_every_topic(make_secured, remote):
+    node = make_secured("internal-unmarked")
+    viewer = Api(node, basic("viewer", node.add_user("viewer")))
+    node.allow("User:viewer", "describe", "--cluster")
+    node.allow("User:viewer", "read", "--topic", "*")
+    node.cli("link", "add", "out", "--url", remote.url, "--out", "#", "--as", "admin", "--no-check")
+    publish(node, "ward/patient")
+    whole = wait_link(node, "out", "it is blocked", lambda link: link["state"] == "blocked")["last_error"]
+    assert "rejected it" in whole
+    shown = viewer.get("/links/show", name="out")
+    assert shown["last_error"] == whole
+    assert "marked_texts" not in shown
+
+    # The remote's words could name the denied topic.
+    node.deny("User:viewer", "describe", "--topic", "other")
+    shown = viewer.get("/links/show", name="out")
+    assert shown["last_error"].startswith("the message to ward/patient (ward-")
+    assert "the remote (details hidden)" in shown["last_error"]
+    assert "rejected it" not in shown["last_error"]
+    assert shown["blocked_record"] == "(hidden)"

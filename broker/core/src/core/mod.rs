@@ -42,7 +42,7 @@ use crate::{
     routing::Routing,
     schemas::{CompiledSchema, SchemaCache},
     tier::{Tier, Tiering},
-    topics::{TopicAdmin, configs::ConfigAdmin},
+    topics::{TopicAdmin, configs::ConfigAdmin, text::TopicText},
 };
 pub use crate::{
     partition::{changes::PartitionChanges, leading::leads_since, sizes::StoredSizes},
@@ -358,37 +358,35 @@ impl Core {
     /// Describes the problems of a node that still serves: faults of the disk, failed partitions,
     /// tiered storage, and segments that are known to be lost or corrupt. Returns at most
     /// [`DEGRADED_MAX`] lines.
-    pub fn degraded(&self) -> Vec<String> {
+    pub fn degraded(&self) -> Vec<TopicText> {
         let image = self.image();
         let failed = self.partitions.failures();
-        let mut all: Vec<String> = failed
+        let mut all: Vec<TopicText> = failed
             .iter()
-            .map(|(id, reason)| format!("partition {}: {reason}", image.partition_name(*id)))
+            .map(|(id, reason)| TopicText::of_partition(&image, *id, reason))
             .collect();
-        all.sort();
+        all.sort_by_cached_key(ToString::to_string);
         all.splice(..0, self.tiering.degraded(&image));
 
         if let Some(fault) = self.replication.disk_fault() {
             let text = "other brokers take over this broker's partitions where they can";
-            all.insert(0, format!("disk: {}; {text}", fault.name()));
+            let line = format!("disk: {}; {text}", fault.name());
+            all.insert(0, TopicText::plain(line));
         }
         if let Some(symptom) = self.replication.unrelieved_symptom() {
-            all.insert(
-                0,
-                format!("half-working: {symptom}, and no node is sidelined for it"),
-            );
+            let line = format!("half-working: {symptom}, and no node is sidelined for it");
+            all.insert(0, TopicText::plain(line));
         }
-        all.splice(..0, self.env.clock.fault());
-        all.splice(..0, unverified::describe_wait(&image));
+        all.splice(..0, self.env.clock.fault().map(TopicText::plain));
+        all.splice(..0, unverified::describe_wait(&image).map(TopicText::plain));
         if self.replication.has_lost_controller() {
             let text = "metadata: no leader; fail-overs and metadata changes have stopped";
-            all.insert(0, text.to_owned());
+            all.insert(0, text.into());
         }
 
-        all.extend(self.log.damages().into_iter().map(|damage| {
-            let name = image.partition_name(damage.partition);
-            format!("partition {name}: {damage}")
-        }));
+        for damage in self.log.damages() {
+            all.push(TopicText::of_partition(&image, damage.partition, &damage));
+        }
 
         all.truncate(DEGRADED_MAX);
         all

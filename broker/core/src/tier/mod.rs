@@ -49,6 +49,7 @@ use crate::{
     node::LocalNode,
     partition::Partitions,
     tier::stored::StoreReads,
+    topics::text::TopicText,
 };
 
 /// Reads from the object store, and runs the background work of tiered storage. Every node has
@@ -123,12 +124,12 @@ impl Tiering {
 
     /// Describes the problems of tiered storage for an operator: first the store, then partitions.
     /// Each line begins with `tier: `.
-    pub(crate) fn degraded(&self, image: &Image) -> Vec<String> {
+    pub(crate) fn degraded(&self, image: &Image) -> Vec<TopicText> {
         match self.tier() {
             Some(tier) => tier.degraded(image),
             None if image.tier.store_marked && tiered_topics(image).next().is_some() => {
                 let line = "tier: topics are tiered, but remote.log.storage.system.enable is false";
-                vec![line.to_owned()]
+                vec![line.into()]
             }
             None => Vec::new(),
         }
@@ -191,17 +192,18 @@ impl Tier {
         self.degraded.lock().remove(&(id, source));
     }
 
-    fn degraded(&self, image: &Image) -> Vec<String> {
+    fn degraded(&self, image: &Image) -> Vec<TopicText> {
         let store = self
             .health
             .get()
             .err()
             .filter(|down| *down != TierDown::NotChecked);
-        let mut lines: Vec<_> = store.iter().map(|down| format!("tier: {down}")).collect();
+        // The health check touches only `store.json`, so its errors name no topic.
+        let mut lines = Vec::from_iter(store.map(|down| TopicText::plain(format!("tier: {down}"))));
         for ((id, _), reason) in &*self.degraded.lock() {
             if image.topic_by_id(id.topic).is_some() {
-                let name = image.partition_name(*id);
-                lines.push(format!("tier: partition {name}: {reason}"));
+                let fault = TopicText::of_partition(image, *id, reason);
+                lines.push(TopicText::plain("tier: ").then(fault));
             }
         }
         lines

@@ -8,8 +8,8 @@ mod grow;
 pub mod limits;
 pub mod mqtt;
 pub(crate) mod name;
-pub(crate) mod redact;
 mod restore;
+pub(crate) mod text;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

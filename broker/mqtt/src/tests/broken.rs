@@ -113,9 +113,9 @@ async fn damaged_partition_of_sessions_refuses_its_clients_and_the_rest_is_serve
     assert!(core.readiness().is_empty());
     let degraded = core.degraded();
     // The partition, and the segment if somebody has read it.
-    let is_of_sessions = |reason: &String| reason.contains("__mqtt_sessions");
+    let is_of_sessions = |reason: String| reason.contains("__mqtt_sessions");
     assert!(
-        !degraded.is_empty() && degraded.iter().all(is_of_sessions),
+        !degraded.is_empty() && degraded.iter().map(ToString::to_string).all(is_of_sessions),
         "{degraded:?}"
     );
 }

@@ -110,6 +110,18 @@ impl Rights {
                 .is_some()
     }
 
+    /// Whether [`Self::over_kafka`] allows Describe on a topic of any name. Filter rules and the
+    /// rules of a login concern only Read and Write.
+    pub(super) fn describes_every_topic(&self) -> bool {
+        if self.is_super_user {
+            return true;
+        }
+
+        let allow = self.on_prefix(Allow, Operation::Describe, ResourceType::Topic, "");
+        let deny = self.on_any(Deny, Operation::Describe, ResourceType::Topic, |_| true);
+        allow.is_some() && deny.is_none()
+    }
+
     /// Finds a topic Deny on a first level that the overflow topic may store.
     fn closing_overflow(&self, routing: &Routing, operation: Operation) -> Option<&Rule> {
         if !matches!(operation, Operation::Read | Operation::Write) {

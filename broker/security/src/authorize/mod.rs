@@ -137,6 +137,12 @@ impl Authorize for AuthorizerShared {
         Authorizer(self).allows(caller, operation, resource)
     }
 
+    fn describes_every_topic(self: Arc<Self>, caller: &Caller) -> bool {
+        let state = self.state.load_full();
+        let rights = Authorizer(self).rights(&state, Subject::of(caller));
+        rights.describes_every_topic()
+    }
+
     fn denied(&self, caller: &Caller, operation: Operation, resource: Resource<'_>) {
         self.audit.denied(caller, operation.name(), &resource);
     }

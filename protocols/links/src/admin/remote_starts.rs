@@ -65,7 +65,7 @@ pub(super) async fn answer(node: &LinkNode, name: &str, spec: &LinkSpec) -> Resu
     let ends = Box::pin(kafka::ends(&remote));
     let reason = match node.env().timeout(PROBE_WAIT, ends).await {
         Ok(Ok(ends)) => return Ok(Answer::Ends(ends)),
-        Ok(Err(failure)) => failure.reason,
+        Ok(Err(failure)) => failure.reason.to_string(),
         Err(_) => format!("no answer within {PROBE_WAIT:?}"),
     };
     Err(Error::Unavailable(format!(

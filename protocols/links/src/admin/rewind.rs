@@ -46,7 +46,7 @@ impl RewindOrder {
         let env = supervisor.node.env();
         match env.timeout(ORDER_WAIT, Box::pin(carried_out)).await {
             Ok(Some(Ok(counts))) => Ok(Answer::Resend(counts)),
-            Ok(Some(Err(failure))) => Err(Error::Unavailable(failure.reason)),
+            Ok(Some(Err(failure))) => Err(Error::Unavailable(failure.reason.to_string())),
             Ok(None) | Err(_) => Err(Error::Unavailable(format!(
                 "link {} did not answer; check its lag before you try again",
                 self.name

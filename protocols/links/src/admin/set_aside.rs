@@ -40,7 +40,7 @@ impl Order {
         let env = supervisor.node.env();
         match env.timeout(ORDER_WAIT, Box::pin(carried_out)).await {
             Ok(Some(Ok(count))) => Ok(Answer::Count(count)),
-            Ok(Some(Err(failure))) => Err(Error::Unavailable(failure.reason)),
+            Ok(Some(Err(failure))) => Err(Error::Unavailable(failure.reason.to_string())),
             Ok(None) | Err(_) => Err(Error::Unavailable(format!(
                 "link {} did not answer; check its set-aside messages before you try again",
                 self.name

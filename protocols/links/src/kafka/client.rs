@@ -159,7 +159,7 @@ impl KafkaTopic {
                 .iter()
                 .filter_map(|index| builders.remove_entry(index))
             {
-                let batch = builder.finish().map_err(Failure::blocked)?;
+                let batch = builder.finish().map_err(Failure::blocked_by)?;
                 let data = PartitionProduceData::default().with_index(index);
                 batches.push(data.with_records(Some(batch.freeze())));
             }

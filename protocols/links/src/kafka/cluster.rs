@@ -19,7 +19,11 @@ use mainstem_env::{BoxFuture, Env};
 use mainstem_kafka::client::Call;
 
 use super::{accepted, connection::Connection, remote_names, topic_name};
-use crate::{checkpoint::Source, failure::Failure, remote::Remote};
+use crate::{
+    checkpoint::Source,
+    failure::{Failure, plain},
+    remote::Remote,
+};
 
 /// The most partitions in one direction.
 const PARTITIONS_MAX: usize = 10_000;
@@ -112,7 +116,7 @@ impl Cluster {
             let connection = Connection::open(remote, &address)
                 .await
                 .map_err(|mut failure| {
-                    failure.reason = format!("advertised broker {id}: {}", failure.reason);
+                    failure.reason = plain!("advertised broker {id}: ").then(failure.reason);
                     failure
                 })?;
             leaders.insert(id, connection);
@@ -172,7 +176,7 @@ impl Cluster {
 
     pub(super) fn leader(&mut self, id: i32) -> Result<&mut Connection, Failure> {
         let connection = self.leaders.get_mut(&id);
-        connection.ok_or_else(|| Failure::retry(format!("no connection to broker {id}")))
+        connection.ok_or_else(|| Failure::retry(plain!("no connection to broker {id}")))
     }
 
     /// Waits for the next response of any leader. All requests in flight must be of type `R`. The
@@ -189,7 +193,7 @@ impl Cluster {
                 }
                 buffered += connection.buffered_bytes();
                 if buffered > BUFFERED_BYTES_MAX {
-                    let text = format!("the responses exceed {BUFFERED_BYTES_MAX} bytes together");
+                    let text = plain!("the responses exceed {BUFFERED_BYTES_MAX} bytes together");
                     return Poll::Ready(Err(Failure::retry(text)));
                 }
             }
@@ -235,7 +239,9 @@ async fn bootstrap(
                 Ok(metadata) => return Ok((connection, metadata)),
                 Err(mut failure) => {
                     if remote.spec.password_file.is_none() {
-                        failure.reason += "; check whether the listener needs a login";
+                        failure
+                            .reason
+                            .push("; check whether the listener needs a login");
                     }
                     failure
                 }
@@ -306,18 +312,18 @@ pub(super) fn topics_of(
     let mut partitions = 0;
     for asked in request.topics.iter().flatten() {
         let name = asked.name.as_ref().map_or("", |name| name.0.as_str());
-        let what = format!("remote topic {name}");
+        let what = plain!("remote topic ").then_topic(name);
         let found = metadata
             .topics
             .iter()
             .find(|topic| topic.name == asked.name)
             .filter(|topic| !is_unknown(topic))
-            .ok_or_else(|| Failure::blocked(format!("{what} does not exist")))?;
+            .ok_or_else(|| Failure::blocked(what.clone().then(" does not exist")))?;
         accepted(&what, found.error_code, None)?;
 
         partitions += found.partitions.len();
         if partitions > PARTITIONS_MAX {
-            let text = format!("the remote topics have more than {PARTITIONS_MAX} partitions");
+            let text = plain!("the remote topics have more than {PARTITIONS_MAX} partitions");
             return Err(Failure::blocked(text));
         }
 
@@ -329,7 +335,9 @@ pub(super) fn topics_of(
             }
         }
         if let Some(index) = leaders.iter().position(|leader| *leader < 0) {
-            let text = format!("remote partition {name}-{index} has no leader");
+            let text = plain!("remote partition ")
+                .then_partition(name, index)
+                .then(" has no leader");
             return Err(Failure::retry(text));
         }
 
@@ -354,7 +362,7 @@ pub(super) fn leader_addresses(
         .copied()
         .collect();
     if ids.len() > LEADERS_MAX {
-        let text = format!("the remote partitions have more than {LEADERS_MAX} leaders");
+        let text = plain!("the remote partitions have more than {LEADERS_MAX} leaders");
         return Err(Failure::blocked(text));
     }
 
@@ -367,7 +375,7 @@ pub(super) fn leader_addresses(
             .iter()
             .find(|broker| broker.node_id.0 == id)
             .filter(|broker| is_host(&broker.host))
-            .ok_or_else(|| Failure::retry(format!("broker {id} has no address")))?;
+            .ok_or_else(|| Failure::retry(plain!("broker {id} has no address")))?;
 
         let host = broker.host.trim_matches(['[', ']']);
         let port = broker.port;

@@ -21,7 +21,7 @@ use tokio::io::{AsyncReadExt, AsyncWrite};
 use super::{accepted, sasl};
 use crate::{
     condition::TRANSIT_BYTES_MIN,
-    failure::Failure,
+    failure::{Failure, plain},
     remote::{Io, Remote, slow_line_time},
 };
 
@@ -82,8 +82,9 @@ impl Connection {
 
         let response = connection.call(&ApiVersionsRequest::default()).await;
         let versions = response.map_err(|mut failure| {
-            failure.reason +=
-                "; check that this is a Kafka listener, and whether it needs TLS or a certificate";
+            failure.reason.push(
+                "; check that this is a Kafka listener, and whether it needs TLS or a certificate",
+            );
             failure
         })?;
         accepted(&address, versions.error_code, None)?;
@@ -105,10 +106,13 @@ impl Connection {
             .filter(|api| api.min_version <= shape.max && shape.min <= api.max_version)
             .map(|api| api.max_version.min(shape.max))
             .ok_or_else(|| {
-                Failure::blocked(format!(
+                Failure::blocked(plain!(
                     "{} does not support {} in versions {} to {}; a link needs Kafka 1.0 or later, \
                      and 2.4 or later for --create-topics",
-                    self.address, shape.name, shape.min, shape.max
+                    self.address,
+                    shape.name,
+                    shape.min,
+                    shape.max
                 ))
             })
     }
@@ -125,7 +129,7 @@ impl Connection {
         let version = self.version::<R>()?;
         self.correlation_id = self.correlation_id.wrapping_add(1);
         let frame = client::encode(request, version, self.correlation_id, &self.client_id)
-            .map_err(Failure::blocked)?;
+            .map_err(Failure::blocked_by)?;
 
         if self.awaited.is_empty() {
             self.note_activity(Duration::ZERO);
@@ -192,7 +196,7 @@ impl Connection {
             client::decode::<R>(awaited.version, awaited.correlation_id, frame)
                 .map_err(io::Error::other)
         });
-        let failure = |error| Failure::retry(format!("{}: {error}", self.address));
+        let failure = |error| Failure::retry(plain!("{}: ", self.address).then(format!("{error}")));
         Poll::Ready(response.map_err(failure))
     }
 

@@ -25,6 +25,7 @@ use kafka_protocol::{
         fetch_response::PartitionData,
     },
 };
+use mainstem_broker_core::TopicText;
 use uuid::Uuid;
 
 use self::{copier::Copier, lag::InboundLag, placement::place};
@@ -322,7 +323,7 @@ impl<'a> Consumer<'a> {
                 Verdict::Open => return Ok(position),
                 Verdict::Another => {
                     link.counters.deleted(&what());
-                    link.counters.lost_with(&what(), 0);
+                    link.counters.lost_with(TopicText::about(topic, what()), 0);
                     let connection = self.cluster.leader(leader)?;
                     let starts = list_offsets(connection, topic, &[partition], EARLIEST).await?;
                     return moved(starts[0], NO_EPOCH);

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 
 use mainstem_broker::{Topic, op};
-use mainstem_broker_core::Framing;
+use mainstem_broker_core::{Framing, TopicText};
 use mainstem_log::{Ack, Append};
 use mainstem_record::{
     BATCH_HEADER_BYTES, EncodedRecord, FrameMark, PartitionId, PartitionIndex, RecordView,
@@ -49,7 +49,10 @@ impl<'a> LocalTopic<'a> {
     /// Checks the right to write, and creates a missing topic as for a producer.
     pub(super) async fn open(link: &'a Running, name: &str) -> Result<Self, Failure> {
         let node = &link.selection.node;
-        let blocked = |why: &str| Failure::blocked(format!("local topic {name}: {why}"));
+        let blocked = |why: &str| {
+            let topic = TopicText::plain("local topic ").then_topic(name);
+            Failure::blocked(topic.then(": ").then(why.to_owned()))
+        };
         if node.rights(&link.caller).topic(op::Write, name).is_err() {
             return Err(blocked("the user of --as lacks the right Write"));
         }
@@ -175,7 +178,8 @@ impl<'a> LocalTopic<'a> {
         let link = self.link;
         let topic = &self.topic;
         let failed = |index: PartitionIndex, why: String| {
-            Failure::retry(format!("local partition {}-{index}: {why}", topic.name))
+            let partition = TopicText::plain("local partition ").then_partition(&topic.name, index);
+            Failure::retry(partition.then(": ").then(why))
         };
 
         let guard = link.admit_appends().await?;

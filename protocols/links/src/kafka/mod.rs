@@ -187,7 +187,7 @@ impl RetryWindow {
         if failure.is_blocked || now >= *self.until.get_or_insert(now + PATIENCE) {
             return Err(failure);
         }
-        tracing::debug!(reason = failure.reason, "link reconnects to kafka");
+        tracing::debug!(reason = %failure.reason, "link reconnects to kafka");
         self.pause = if now > self.failed_at + PATIENCE {
             PAUSE_MIN
         } else {

@@ -141,7 +141,7 @@ impl PartitionQueue {
         self.waiting_bytes -= bytes;
         self.next_sequence = self.next_sequence.next(records.len() as i32);
 
-        let plain = builder.finish().map_err(Failure::blocked)?;
+        let plain = builder.finish().map_err(Failure::blocked_by)?;
         let encoded = recompress(
             &plain,
             Compression {
@@ -150,7 +150,7 @@ impl PartitionQueue {
             },
             usize::MAX,
         )
-        .map_err(Failure::blocked)?;
+        .map_err(Failure::blocked_by)?;
 
         self.sealed.push_back(Batch {
             records,

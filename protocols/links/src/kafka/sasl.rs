@@ -12,7 +12,11 @@ use kafka_protocol::{
 use ring::{hmac, pbkdf2};
 
 use super::{accepted, connection::Connection, quoted};
-use crate::{failure::Failure, remote::Remote, spec::OAUTHBEARER};
+use crate::{
+    failure::{Failure, plain},
+    remote::Remote,
+    spec::OAUTHBEARER,
+};
 
 /// The accepted iteration counts. Fewer would make the proof cheap to crack, and more would occupy
 /// a thread.
@@ -61,7 +65,7 @@ pub(super) async fn log_in(remote: &Remote, connection: &mut Connection) -> Resu
     };
 
     let first = authenticate(connection, format!("n,,{}", scram.first_bare).into()).await?;
-    let failed = |address: &str, why| Failure::blocked(format!("login at {address} failed: {why}"));
+    let failed = |address: &str, why| Failure::blocked(plain!("login at {address} failed: {why}"));
     let challenge = scram
         .challenge(&first)
         .ok_or_else(|| failed(&connection.address, "invalid SCRAM challenge"))?;
@@ -104,7 +108,7 @@ async fn present_token(remote: &Remote, connection: &mut Connection) -> Result<(
     }
     // The answer may repeat the token, and so is not shown.
     let address = &connection.address;
-    Err(Failure::blocked(format!(
+    Err(Failure::blocked(plain!(
         "login at {address} failed: the broker rejects the token"
     )))
 }
@@ -127,7 +131,7 @@ async fn handshake(connection: &mut Connection, mechanism: &str) -> Result<(), F
         }
         _ => return accepted(&what, response.error_code, None),
     };
-    Err(Failure::blocked(format!("{what}: {why}")))
+    Err(Failure::blocked(plain!("{what}: {why}")))
 }
 
 async fn authenticate(connection: &mut Connection, message: Vec<u8>) -> Result<Bytes, Failure> {

@@ -82,7 +82,7 @@ pub struct MqttClient {
 }
 
 fn text(text: &str) -> Result<Utf8Str, Failure> {
-    Utf8Str::copy_from(text).map_err(Failure::blocked)
+    Utf8Str::copy_from(text).map_err(Failure::blocked_by)
 }
 
 async fn connect_packet(remote: &Remote, session: &MqttSession) -> Result<BytesMut, Failure> {
@@ -94,7 +94,7 @@ async fn connect_packet(remote: &Remote, session: &MqttSession) -> Result<BytesM
     let will = match &session.will {
         None => None,
         Some((topic, payload)) => Some(Will {
-            topic: TopicName::parse(text(topic)?).map_err(Failure::blocked)?,
+            topic: TopicName::parse(text(topic)?).map_err(Failure::blocked_by)?,
             payload: payload.clone(),
             qos: QoS::AtLeastOnce,
             retain: true,
@@ -116,7 +116,7 @@ async fn connect_packet(remote: &Remote, session: &MqttSession) -> Result<BytesM
     };
 
     let mut bytes = BytesMut::new();
-    client::encode_connect(&connect, &mut bytes).map_err(Failure::blocked)?;
+    client::encode_connect(&connect, &mut bytes).map_err(Failure::blocked_by)?;
     Ok(bytes)
 }
 
@@ -142,7 +142,7 @@ impl MqttClient {
                 .env
                 .timeout(CONNACK_WAIT, exchange)
                 .await
-                .unwrap_or_else(|elapsed| Err(Failure::retry(elapsed)));
+                .unwrap_or_else(|elapsed| Err(Failure::retry(elapsed.to_string())));
             let connack = answered.map_err(login::unanswered)?;
 
             let terms = login::terms(&remote.spec, &connack, false)?;
@@ -222,7 +222,7 @@ impl MqttClient {
     /// The client has no room, or the filter is malformed.
     pub fn subscribe(&mut self, filter: &str) -> Result<(), ClientError> {
         let subscription = Subscription {
-            filter: TopicFilter::parse(text(filter)?).map_err(Failure::blocked)?,
+            filter: TopicFilter::parse(text(filter)?).map_err(Failure::blocked_by)?,
             options: SubscribeOptions {
                 qos: QoS::AtLeastOnce,
                 ..SubscribeOptions::default()
@@ -235,7 +235,7 @@ impl MqttClient {
         };
         let version = self.terms.peer.version;
         client::encode_subscribe(&subscribe, version, &mut self.output)
-            .map_err(Failure::blocked)?;
+            .map_err(Failure::blocked_by)?;
         Ok(())
     }
 
@@ -371,6 +371,6 @@ impl MqttClient {
         };
         let ack = Ack::new(packet_id, ReasonCode::SUCCESS);
         let encoded = ack.encode(AckKind::PubAck, &self.terms.peer, &mut self.output);
-        encoded.map_err(Failure::blocked)
+        encoded.map_err(Failure::blocked_by)
     }
 }

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     LinkSpec,
-    failure::Failure,
+    failure::{Failure, plain},
     loops::MARK_PROPERTY,
     remote::{Io, Remote},
     running::Running,
@@ -135,11 +135,11 @@ pub(super) fn qos(spec: &LinkSpec) -> QoS {
 }
 
 pub(super) fn lost(error: impl Display) -> Failure {
-    Failure::retry(format!("the connection was lost: {error}"))
+    Failure::retry(plain!("the connection was lost: ").then(error.to_string()))
 }
 
 pub(super) fn malformed(error: impl Display) -> Failure {
-    Failure::retry(format!("the remote violates MQTT: {error}"))
+    Failure::retry(plain!("the remote violates MQTT: ").then(error.to_string()))
 }
 
 /// Describes an MQTT 5 reason code, followed by the remote's reason string.
@@ -211,7 +211,7 @@ impl<'a> Login<'a> {
             Ok(connack) => declaration.may_have_caused(connack.reason),
             // A close may be a fault of the line, and the session would then have no echoes to expect.
             Err(failure) if is_bridge && is_two_way(spec) => {
-                failure.reason += ", or try --no-bridge-bit";
+                failure.reason.push(", or try --no-bridge-bit");
                 false
             }
             Err(_) => is_bridge,
@@ -277,7 +277,7 @@ impl<'a> Login<'a> {
             link::add_handshake(&mut properties, ClockReading::now(&self.remote.env));
         }
 
-        let text = |text: &str| Utf8Str::copy_from(text).map_err(Failure::blocked);
+        let text = |text: &str| Utf8Str::copy_from(text).map_err(Failure::blocked_by);
         let state_topic = if self.link.is_some() {
             spec.state_topic.as_deref()
         } else {
@@ -285,7 +285,7 @@ impl<'a> Login<'a> {
         };
         let will = state_topic.map(|topic| {
             Ok::<_, Failure>(Will {
-                topic: TopicName::parse(text(topic)?).map_err(Failure::blocked)?,
+                topic: TopicName::parse(text(topic)?).map_err(Failure::blocked_by)?,
                 payload: Bytes::from_static(b"0"),
                 qos: qos(spec).min(QoS::AtLeastOnce),
                 retain: !spec.no_retain,
@@ -306,7 +306,7 @@ impl<'a> Login<'a> {
         };
 
         let mut bytes = BytesMut::new();
-        client::encode_connect(&connect, &mut bytes).map_err(Failure::blocked)?;
+        client::encode_connect(&connect, &mut bytes).map_err(Failure::blocked_by)?;
         Ok(bytes)
     }
 }
@@ -326,7 +326,7 @@ pub(super) fn terms(
         _ => connack.reason,
     };
     if reason.is_error() {
-        let text = format!(
+        let text = plain!(
             "the remote rejected the login: {}",
             explain(reason, granted)
         );
@@ -383,8 +383,8 @@ pub(super) async fn exchange(
 
 /// Adds the usual causes to a failure of [`exchange`].
 pub(super) fn unanswered(Failure { reason, .. }: Failure) -> Failure {
-    let hint = "check the port, TLS, the client certificate and --protocol";
-    Failure::retry(format!("no answer to the login: {reason}; {hint}"))
+    let hint = "; check the port, TLS, the client certificate and --protocol";
+    Failure::retry(plain!("no answer to the login: ").then(reason).then(hint))
 }
 
 async fn send(stream: &mut Box<dyn Io>, bytes: &[u8]) -> Result<(), Failure> {

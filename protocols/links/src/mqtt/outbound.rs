@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use mainstem_broker::Message;
+use mainstem_broker_core::TopicText;
 use mainstem_mqtt::codec::{Ack, AckKind, PacketId, QoS, ReasonCode};
 
 use super::{
@@ -18,7 +19,7 @@ use super::{
 };
 use crate::{
     condition::{TRANSIT_BYTES_MIN, Transit},
-    failure::Failure,
+    failure::{Failure, plain},
     metrics::Skip,
     outbox::{Body, Outgoing},
     refill::{NO_OFFSET, may_delete},
@@ -554,6 +555,9 @@ fn message_of(record: &Outgoing) -> Option<&Message> {
 fn rejected(record: &Outgoing, how: &str) -> Failure {
     let topic = record.order_key();
     let source = &record.source;
-    let reason = format!("the message to {topic} ({source}) is blocked; the remote {how}");
+    let reason = plain!("the message to {topic} (")
+        .then(TopicText::about(&source.topic, source))
+        .then(") is blocked; the remote ")
+        .then(how.to_owned());
     Failure::blocked_at(source, reason).naming(&topic)
 }

@@ -127,9 +127,12 @@ fn health_of(link: &Running) -> (SiteHealth, Vec<String>) {
     let mut faults = node.faults();
     faults.extend(link.broker.backup_fault());
     if faults.is_empty() {
-        (SiteHealth::Healthy, faults)
+        (SiteHealth::Healthy, Vec::new())
     } else {
-        (SiteHealth::Degraded, faults)
+        (
+            SiteHealth::Degraded,
+            faults.iter().map(ToString::to_string).collect(),
+        )
     }
 }
 

@@ -57,8 +57,8 @@ pub(super) fn wanted(spec: &LinkSpec) -> BTreeMap<String, u8> {
 }
 
 fn topic_filter(filter: &str) -> Result<TopicFilter, Failure> {
-    let text = Utf8Str::copy_from(filter).map_err(Failure::blocked)?;
-    TopicFilter::parse(text).map_err(Failure::blocked)
+    let text = Utf8Str::copy_from(filter).map_err(Failure::blocked_by)?;
+    TopicFilter::parse(text).map_err(Failure::blocked_by)
 }
 
 /// The packet ids for subscriptions. The preceding id belongs to the state topic.
@@ -96,7 +96,8 @@ impl Requests {
                 properties: Properties::EMPTY,
                 subscriptions: subscriptions.collect::<Result<_, _>>()?,
             };
-            client::encode_subscribe(&subscribe, version(spec), out).map_err(Failure::blocked)?;
+            client::encode_subscribe(&subscribe, version(spec), out)
+                .map_err(Failure::blocked_by)?;
             requests.0.insert(packet_id.get(), part.to_vec());
         }
         Ok(requests)

@@ -14,7 +14,7 @@ use super::{
     two_way::Contests,
 };
 use crate::{
-    failure::Failure,
+    failure::{Failure, plain},
     metrics::Skip,
     outbox::FOLLOWS_REJECTED,
     running::Running,
@@ -81,7 +81,8 @@ pub(super) fn reject(
         Skip::Operator
     } else {
         let user = &link.caller.principal;
-        let reason = format!("the local {user} cannot publish to {topic}: {rejection}");
+        let reason =
+            plain!("the local {user} cannot publish to {topic}: ").then(rejection.to_string());
         return Err(Failure::blocked_at(name_of(topic), reason).naming(topic));
     };
     arrival.content = Content::Skipped(why, topic.clone());
@@ -148,7 +149,7 @@ pub(super) fn block(link: &Running, arrival: &mut Arrival, reason: &str) -> Resu
         (QoS::AtMostOnce, _) => Skip::TooLarge,
         _ if link.take_skip(&name) => Skip::Operator,
         _ => {
-            let reason = format!("{name} is blocked; {reason}");
+            let reason = plain!("{name} is blocked; ").then(reason.to_string());
             return Err(Failure::blocked_at(name, reason).naming(topic));
         }
     };
@@ -161,7 +162,7 @@ pub(crate) async fn store_again(
     link: &Running,
     bodies: &[&InboundBody],
 ) -> Result<StoredAgain, Failure> {
-    let failed = |error: PublishError| Failure::retry(error);
+    let failed = |error: PublishError| Failure::retry(error.to_string());
     let contests = Contests::default();
     let mut arrivals = Vec::new();
     let mut rejection = None;

@@ -11,7 +11,7 @@ use rustls::{
 use tokio_rustls::TlsConnector;
 
 use super::Io;
-use crate::failure::Failure;
+use crate::failure::{Failure, plain};
 
 /// The advice for a certificate that only rustls rejects.
 const TRY_OPENSSL: &str = "for a certificate of version 1, one without a subject alternative name, or a \
@@ -44,12 +44,12 @@ impl TlsClient {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(Failure::blocked)?
+            .map_err(Failure::blocked_by)?
             .with_root_certificates(roots);
         let mut config = match identity {
             None => builder.with_no_client_auth(),
             Some((chain, key)) => builder.with_client_auth_cert(chain, key).map_err(|error| {
-                Failure::blocked(format!("--cert and --key: {error}; {TRY_OPENSSL}"))
+                Failure::blocked(plain!("--cert and --key: {error}; {TRY_OPENSSL}"))
             })?,
         };
         config.alpn_protocols = alpn.iter().map(|name| name.clone().into_bytes()).collect();
@@ -64,7 +64,7 @@ impl TlsClient {
     ) -> Result<Self, Failure> {
         let identity = identity.map(|(chain, key)| (&chain[..], key));
         let client = OpensslClient::new(authorities, identity, alpn);
-        client.map(Self::Openssl).map_err(Failure::blocked)
+        client.map(Self::Openssl).map_err(Failure::blocked_by)
     }
 
     pub(super) async fn handshake(
@@ -83,7 +83,7 @@ impl TlsClient {
             },
             Self::Rustls(connector) => {
                 let name = ServerName::try_from(host.to_owned())
-                    .map_err(|_| Failure::blocked(format!("{host} is no name for TLS")))?;
+                    .map_err(|_| Failure::blocked(plain!("{host} is no name for TLS")))?;
                 match connector.connect(name, stream).await {
                     Ok(stream) => return Ok(Box::new(stream)),
                     Err(error) => error,
@@ -94,7 +94,7 @@ impl TlsClient {
         let Some(rustls::Error::InvalidCertificate(why)) =
             error.get_ref().and_then(|cause| cause.downcast_ref())
         else {
-            let text = format!("the TLS handshake with {address} failed: {error}");
+            let text = plain!("the TLS handshake with {address} failed: {error}");
             return Err(Failure::retry(text));
         };
         let mut text = format!(
@@ -103,6 +103,6 @@ impl TlsClient {
         if matches!(self, Self::Rustls(_)) && *why != CertificateError::UnknownIssuer {
             text = format!("{text}; {TRY_OPENSSL}");
         }
-        Err(Failure::blocked(text))
+        Err(Failure::blocked(plain!("{text}")))
     }
 }

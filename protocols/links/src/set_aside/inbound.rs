@@ -213,7 +213,7 @@ impl InboundSetAside {
         loop {
             self.retry_work.notified().await;
             while let Err(Failure { reason, .. }) = Box::pin(self.run_retries(link)).await {
-                tracing::debug!(link = %link.name, reason, "failed to store set-aside messages; retrying");
+                tracing::debug!(link = %link.name, %reason, "failed to store set-aside messages; retrying");
                 self.node.env().sleep(RETRY_PAUSE).await;
             }
         }

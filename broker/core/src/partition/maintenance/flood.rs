@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::{Maintenance, disk_share};
+use crate::topics::text::TopicText;
 
 /// The longest time between two checks of the disk.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -82,23 +83,26 @@ pub(super) fn start(maintenance: &Arc<Maintenance>) {
 
 impl Maintenance {
     /// Describes each topic whose publishers wait because of this node's disk, with the remedy.
-    pub fn describe_held_topics(&self) -> Vec<String> {
+    pub fn describe_held_topics(&self) -> Vec<TopicText> {
         let held = self.floods.own.borrow().clone();
         let names = names_of(&self.node.image(), &held);
 
         let describe = |name: &String| {
-            format!(
-                "the publishers of topic {name} wait, because it exceeds the disk share and the \
-                 disk is nearly full; limit it with `{}`",
-                limiting_command(name)
-            )
+            TopicText::plain("the publishers of topic ")
+                .then_topic(name)
+                .then(" wait, because it exceeds the disk share and the disk is nearly full; ")
+                .then("limit it with `")
+                .then(limiting_command(name))
+                .then("`")
         };
         names.iter().map(describe).collect()
     }
 }
 
-fn limiting_command(topic: &str) -> String {
-    format!("mainstem topic alter {topic} retention.bytes=SIZE")
+fn limiting_command(topic: &str) -> TopicText {
+    TopicText::plain("mainstem topic alter ")
+        .then_topic(topic)
+        .then(" retention.bytes=SIZE")
 }
 
 fn names_of<'a>(image: &Image, ids: impl IntoIterator<Item = &'a TopicId>) -> Vec<String> {
@@ -329,7 +333,7 @@ impl FloodGuard {
             tracing::warn!(
                 %topic,
                 free_bytes,
-                limit_with = limiting_command(&topic),
+                limit_with = limiting_command(&topic).to_string(),
                 "publishers wait, because their topic exceeds the disk share and the disk is \
                  nearly full"
             );

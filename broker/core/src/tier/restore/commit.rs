@@ -21,7 +21,7 @@ use super::{
 use crate::{
     cluster::brokers::data_brokers,
     tier::describe,
-    topics::{History, OffsetGap, configs::choices::resolve_restored},
+    topics::{History, OffsetGap, configs::choices::resolve_restored, text::TopicText},
 };
 
 fn outcome(topic: &Topic, restored: bool) -> TopicOutcome {
@@ -317,7 +317,7 @@ impl Restore {
             .gap
             .and_then(|gap| gap.raise_warning(&name, &histories))
         {
-            self.warn(warning);
+            self.warn(TopicText::about(&name, warning));
         }
 
         // The last tiered segment may end with a gap.
@@ -335,10 +335,11 @@ impl Restore {
         let wanted = description.replication_factor;
         let replicas = restored_replicas(wanted, data_brokers(&image).count());
         if replicas < wanted {
-            self.warn(format!(
+            let warning = format!(
                 "topic {name}: lowered the replication factor from {wanted} to the number of \
                  brokers, {replicas}"
-            ));
+            );
+            self.warn(TopicText::about(&name, warning));
         }
 
         let restored = RestoredTopic {
@@ -386,11 +387,12 @@ impl Restore {
             if let Some(layers) = &mut details.layers {
                 layers.chosen.insert(name.to_owned(), old.to_string());
             }
-            self.warn(format!(
+            let warning = format!(
                 "topic {}: set {name}={old} as in the old cluster, because this cluster's \
                  default of {new} would delete records",
                 topic.name
-            ));
+            );
+            self.warn(TopicText::about(&topic.name, warning));
         }
     }
 
@@ -408,7 +410,8 @@ impl Restore {
         let knows_log_start =
             recovered.flaws.is_empty() && self.core.image().feature_level >= FeatureLevel::V5;
         for flaw in recovered.flaws {
-            self.warn(format!("topic {}: damage {flaw}", description.name));
+            let warning = format!("topic {}: damage {flaw}", description.name);
+            self.warn(TopicText::about(&description.name, warning));
         }
 
         let end = manifest.end();

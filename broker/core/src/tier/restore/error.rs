@@ -5,14 +5,17 @@ use mainstem_record::PartitionName;
 use mainstem_tier::Overlap;
 
 use super::planner::RouteConflict;
-use crate::topics::TopicError;
+use crate::topics::{TopicError, text::TopicText};
+
+const NOTHING_CHANGED: &str = "; nothing was changed";
+const MAY_BE_REPEATED: &str = "; the restore may be repeated";
 
 /// The reason why a running restore has failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RestoreError {
-    #[error("{0}; nothing was changed")]
+    #[error("{0}{NOTHING_CHANGED}")]
     BeforeChanges(Box<Self>),
-    #[error("{0}; the restore may be repeated")]
+    #[error("{0}{MAY_BE_REPEATED}")]
     Unfinished(Box<Self>),
     #[error("topic {name}: {error}")]
     OfTopic { name: String, error: Box<Self> },
@@ -79,6 +82,25 @@ pub(super) enum RestoreError {
 }
 
 impl RestoreError {
+    /// Returns the error's text with its topic names. A variant that is not listed stays unmarked.
+    pub(super) fn text(&self) -> TopicText {
+        match self {
+            Self::BeforeChanges(error) => error.text().then(NOTHING_CHANGED),
+            Self::Unfinished(error) => error.text().then(MAY_BE_REPEATED),
+            Self::OfTopic { name, error } => TopicText::plain("topic ")
+                .then_topic(name)
+                .then(": ")
+                .then(error.text()),
+            Self::UnknownTopic(name) => TopicText::about(name, self),
+            Self::Stopping
+            | Self::NotUpgraded
+            | Self::NoBroker
+            | Self::WrongStore
+            | Self::OwnerRunning => TopicText::plain(self),
+            _ => self.to_string().into(),
+        }
+    }
+
     /// Wraps the error of any request to the store.
     pub(super) fn store(error: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self::Store(Box::new(error))

@@ -33,7 +33,7 @@ use crate::{
     core::Core,
     error_code::ErrorCode,
     rights::{Cluster, Permit, op},
-    topics::{OffsetGap, TopicError},
+    topics::{OffsetGap, TopicError, text::TopicText},
 };
 
 /// The number of partitions that are read or written concurrently.
@@ -64,6 +64,9 @@ pub struct RestoreStatus {
     pub warnings: Vec<String>,
     /// The reason for the failure. `None` unless the restore has failed.
     pub error: Option<String>,
+    /// The warnings and the error with their topic names.
+    #[serde(skip)]
+    pub marked_texts: Vec<TopicText>,
 }
 
 /// A topic of the store that the cluster has after the restore.
@@ -175,7 +178,10 @@ impl Restore {
                 // An old cluster that still runs may have tiered and dropped more until this moment.
                 // Packs that the plan lacks would be swept.
                 self.begin_step("listing the store again", 0);
-                self.update(|status| status.warnings.clear());
+                self.update(|status| {
+                    status.warnings.clear();
+                    status.marked_texts.clear();
+                });
                 plan = self.plan(names).await?;
                 self.check_routes(&plan)?;
             }
@@ -211,14 +217,17 @@ impl Restore {
         self.update(|status| status.done += 1);
     }
 
-    fn warn(&self, warning: String) {
+    fn warn(&self, warning: impl Into<TopicText>) {
+        let warning: TopicText = warning.into();
         tracing::warn!(%warning, "restore from the store is incomplete");
-        self.update(|status| match status.warnings.len() {
-            ..WARNINGS_MAX => status.warnings.push(warning),
-            WARNINGS_MAX => status
-                .warnings
-                .push("more warnings follow in the log".into()),
-            _ => {}
+        self.update(|status| {
+            let kept = match status.warnings.len() {
+                ..WARNINGS_MAX => warning,
+                WARNINGS_MAX => "more warnings follow in the log".into(),
+                _ => return,
+            };
+            status.warnings.push(kept.to_string());
+            status.marked_texts.push(kept);
         });
     }
 
@@ -228,7 +237,7 @@ impl Restore {
     }
 
     fn end(&self, result: Result<(), RestoreError>) {
-        let error = result.err().map(|error| error.to_string());
+        let error = result.err().map(|error| error.text());
         if let Some(error) = &error {
             tracing::warn!(%error, "restore from the store failed");
         }
@@ -236,7 +245,9 @@ impl Restore {
             status
                 .topics
                 .sort_by(|one, other| one.topic.cmp(&other.topic));
-            (status.step, status.error) = (None, error);
+            status.step = None;
+            status.error = error.as_ref().map(ToString::to_string);
+            status.marked_texts.extend(error);
         });
     }
 }

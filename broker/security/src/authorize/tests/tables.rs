@@ -83,6 +83,32 @@ fn some_resource_is_allowed_unless_every_allow_is_dominated() {
 }
 
 #[test]
+#[rustfmt::skip]
+fn describing_every_topic_needs_an_allow_on_all_and_no_deny() {
+    for (acls, expected) in [
+        ("", false),
+        ("allow User:alice describe topic *", true),
+        ("allow Role:ops read topic *", true),
+        ("allow User:alice create topic *", false),
+        ("allow User:alice describe topic * 10.0.0.2", false),
+        ("allow User:alice describe topic t…", false),
+        ("allow User:alice all topic mqtt:#", false),
+        ("allow User:alice all cluster kafka-cluster", false),
+        ("allow User:alice all topic *; deny User:alice describe topic t", false),
+        ("allow User:alice all topic *; deny Role:ops all topic t…", false),
+        ("allow User:alice all topic *; deny User:* describe topic *", false),
+        ("allow User:alice all topic *; deny User:alice read topic t", true),
+        ("allow User:alice all topic *; deny User:bob all topic t", true),
+        ("allow User:alice all topic *; deny User:alice all topic mqtt:t/#", true),
+    ] {
+        let fixture = fixture(acls);
+        assert_eq!(fixture.rights(&alice()).describes_every_topic(), expected, "{acls}");
+        assert!(!expected || fixture.kafka(&alice(), Describe, Topic("t")), "{acls}");
+        assert!(fixture.rights(&subject(SUPER_USER, "c")).describes_every_topic(), "{acls}");
+    }
+}
+
+#[test]
 fn no_acl_opens_an_internal_topic() {
     let open = fixture("allow User:* all topic *");
     let root = subject(SUPER_USER, "c");

@@ -188,7 +188,7 @@ impl<'a> Copier<'a> {
             body: InboundBody::Record(InboundRecord {
                 local_topic: self.local.name().to_owned(),
                 remote_partition: self.partition,
-                batch: batch.finish().map_err(Failure::blocked)?.into(),
+                batch: batch.finish().map_err(Failure::blocked_by)?.into(),
             }),
         };
 

@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mainstem_broker_core::TopicText;
+
 use super::LOG_TARGET;
 use crate::{
     failure::Failure,
@@ -101,9 +103,9 @@ pub(super) async fn place(
             "link reads another cluster's topic from its start"
         );
     } else if is_another {
-        let topic = format!("remote topic {name}");
+        let topic = TopicText::plain("remote topic ").then_topic(name);
         link.counters.deleted(&topic);
-        link.counters.lost_with(&topic, 0);
+        link.counters.lost_with(topic, 0);
     }
 
     // Partition 0 comes last, because a position for partition 0 implies one for every

@@ -28,7 +28,7 @@ pub(crate) async fn store_again(
         match push(link, &mut topics, body).await {
             Ok(()) => stored.count += 1,
             Err(failure) if failure.is_blocked => {
-                stored.rejection = Some(failure.reason);
+                stored.rejection = Some(failure.reason.to_string());
                 break;
             }
             Err(failure) => return Err(failure),
@@ -52,12 +52,12 @@ async fn push<'a>(
     let InboundBody::Record(inbound) = body else {
         return Err(unreadable());
     };
-    let batch = records(&inbound.batch, 0).map_err(Failure::blocked)?;
+    let batch = records(&inbound.batch, 0).map_err(Failure::blocked_by)?;
     let record = batch
         .iter()
         .next()
         .ok_or_else(unreadable)?
-        .map_err(Failure::blocked)?;
+        .map_err(Failure::blocked_by)?;
 
     let topic = match topics.entry(inbound.local_topic.clone()) {
         Entry::Occupied(known) => known.into_mut(),

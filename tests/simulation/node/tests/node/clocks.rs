@@ -352,7 +352,7 @@ mod slow {
                     skews[index] = days * DAY_MS / 1000;
                     assert_eq!(site.metric("mainstem_clock_skew_seconds"), skews);
                     let node = site.nodes.borrow().living().remove(index).2;
-                    assert!(node.broker.degraded()[0].starts_with("clock: "));
+                    assert!(node.broker.degraded()[0].to_string().starts_with("clock: "));
                     assert!(node.env.wall_ms().abs_diff(world.clock().wall_ms()) < 100);
                     assert_eq!(node.env.host_wall_ms(), world.host_clock(host).wall_ms());
                     site.jump(host, -days).await;

@@ -207,7 +207,7 @@ pub(super) fn ails(nodes: &Nodes) -> Option<String> {
     }
     for (host, _, node) in &living {
         let mut reasons = node.broker.readiness();
-        reasons.extend(node.broker.degraded());
+        reasons.extend(node.broker.degraded().iter().map(ToString::to_string));
         if let Some(reason) = reasons.first() {
             return Some(format!("{host:?}: {reason}"));
         }
