@@ -17,12 +17,10 @@ pub struct StartRestore {
     /// The topics to restore. Empty means all.
     #[serde(default)]
     pub topics: BTreeSet<String>,
-    /// Whether the store is taken over without watching for an owner that still runs. The field is
-    /// omitted while false, because a node of release 0.2.0 rejects it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// Whether the store is taken over without watching for an owner that still runs.
+    #[serde(default)]
     pub force: bool,
     /// The offsets to skip behind each partition's records. With `None`, no offset is used twice.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset_gap: Option<u64>,
 }
 
@@ -59,17 +57,15 @@ pub(super) fn restoring(call: &Call) -> Reply {
     let mut status = status.ok_or_else(none)?;
 
     let rights = call.rights()?;
-    let count = status.topics.len();
     status
         .topics
         .retain(|outcome| rights.may_describe_topic(&outcome.topic));
-    // Some warnings list topics in a form that cannot be redacted.
-    if status.topics.len() < count {
-        status.warnings.clear();
-    }
 
-    for text in status.warnings.iter_mut().chain(&mut status.error) {
-        rights.redact_text(text);
+    for warning in &mut status.warnings {
+        rights.redact_text(warning, &status.marked_texts, "the restore has a warning");
+    }
+    if let Some(error) = &mut status.error {
+        rights.redact_text(error, &status.marked_texts, "the restore has failed");
     }
     Ok(as_json(&status))
 }

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     address::host_name,
     broker_keys,
-    env::{env_alias, env_name, is_service_link, settable_names},
+    env::{env_name, is_service_link, settable_names},
     load_file, validate_topic,
     value::Allowed,
 };
@@ -225,17 +225,22 @@ fn a_tilde_is_the_home_directory() {
 }
 
 #[test]
-fn variables_need_not_repeat_the_product_name() {
-    let short = "MAINSTEM_LOG_LEVEL";
-    let long = "MAINSTEM_MAINSTEM_LOG_LEVEL";
-    for name in [short, long] {
-        let loaded = env(&[(name, "debug")]);
-        assert!(loaded.warnings.is_empty());
-        assert_eq!(loaded.config.expect(name).log_level, "debug");
-    }
-    let both = env(&[(short, "debug"), (long, "trace")]);
-    assert!(warnings(&both)[0].ends_with("ignored: MAINSTEM_LOG_LEVEL is set"));
-    assert_eq!(both.config.expect("valid").log_level, "debug");
+fn variables_do_not_repeat_the_product_name() {
+    let loaded = env(&[("MAINSTEM_LOG_LEVEL", "debug")]);
+    assert!(loaded.warnings.is_empty());
+    assert_eq!(loaded.config.expect("valid").log_level, "debug");
+
+    let repeated = env(&[("MAINSTEM_MAINSTEM_SECURITY_ENABLE", "true")]);
+    let error = repeated.config.expect_err("rejected").to_string();
+    assert!(error.contains("use MAINSTEM_SECURITY_ENABLE"), "{error}");
+
+    // Kubernetes sets these beside a Service called `mainstem-mainstem`.
+    let links = env(&[
+        ("MAINSTEM_MAINSTEM_PORT", "tcp://10.0.0.7:9092"),
+        ("MAINSTEM_MAINSTEM_SERVICE_HOST", "10.0.0.7"),
+    ]);
+    assert!(links.config.is_ok());
+
     assert_eq!(
         warnings(&env(&[("MAINSTEM_LOG_LEVL", "debug")])),
         [
@@ -248,11 +253,10 @@ fn variables_need_not_repeat_the_product_name() {
 fn no_variable_means_two_keys_or_could_come_from_a_kubernetes_service() {
     let mut keys = BTreeMap::new();
     for key in settable_names() {
-        for name in [env_name(key), env_alias(key)] {
-            let mut endings = name.match_indices('_').map(|(at, _)| &name[at + 1..]);
-            assert!(!endings.any(is_service_link), "{name}");
-            assert_eq!(*keys.entry(name).or_insert(key), key);
-        }
+        let name = env_name(key);
+        let mut endings = name.match_indices('_').map(|(at, _)| &name[at + 1..]);
+        assert!(!endings.any(is_service_link), "{name}");
+        assert_eq!(*keys.entry(name).or_insert(key), key);
     }
 }
 
@@ -307,21 +311,24 @@ fn files_are_read_in_the_encodings_that_editors_write() {
         };
         load(sources).map(|config| config.data_dir)
     };
-    for mark in ["", "\u{feff}"] {
-        for end in ["\n", "\r\n", "\r"] {
-            let text = format!("{mark}# ü{end}data.dir = '/größe'{end}");
-            let little = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            let big = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-            for bytes in [little, big, text.into_bytes()] {
-                assert_eq!(read("m.toml", &bytes).expect("valid"), Path::new("/größe"));
-            }
+    for end in ["\n", "\r\n", "\r"] {
+        let plain = format!("# ü{end}data.dir = '/größe'{end}");
+        let marked = format!("\u{feff}{plain}");
+        let little = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in [little, big, marked.into_bytes(), plain.into_bytes()] {
+            assert_eq!(read("m.toml", &bytes).expect("valid"), Path::new("/größe"));
         }
     }
-    let latin = read("s.properties", b"log.dirs=/gr\xf6\xdfe");
-    assert_eq!(latin.expect("valid"), Path::new("/größe"));
-    assert!(read("m.toml", b"# gr\xf6\xdfe\nnode.id = 1").is_ok());
-    let error = read("m.toml", b"\ndata.dir = '/gr\xf6\xdfe'").expect_err("not guessed");
-    assert!(error.to_string().contains("line 2 is not UTF-8"), "{error}");
+
+    for (name, bytes) in [
+        ("s.properties", &b"\nlog.dirs=/gr\xf6\xdfe"[..]),
+        ("m.toml", b"\n# gr\xf6\xdfe\nnode.id = 1"),
+        ("m.toml", b"\ndata.dir = '/gr\xf6\xdfe'"),
+    ] {
+        let error = read(name, bytes).expect_err("not guessed").to_string();
+        assert!(error.contains("line 2: the file is not UTF-8"), "{error}");
+    }
 }
 
 proptest! {

@@ -7,7 +7,6 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Args;
-use hyper::StatusCode;
 use mainstem_admin_api::certificates::Checked;
 use mainstem_broker::security::USER_NAME_BYTES_MAX;
 use mainstem_env::Env;
@@ -67,10 +66,11 @@ fn user_name(text: &str) -> Result<String, String> {
 /// Reads the public key of a signing request in PEM or DER.
 fn requested_key(path: &Path) -> Result<SubjectPublicKeyInfo, CommandError> {
     let file = input::read(path, files::BYTES_MAX)?;
-    let bytes = file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&file);
-    let mut sections = Pem::iter_from_buffer(bytes).map_while(Result::ok);
+    // DER is not text, and has no sections.
+    let text = mainstem_config::decode_text(&file).unwrap_or_default();
+    let mut sections = Pem::iter_from_buffer(text.as_bytes()).map_while(Result::ok);
     let section = sections.find(|section| section.label.ends_with("REQUEST"));
-    let der = section.as_ref().map_or(bytes, |section| &section.contents);
+    let der = section.as_ref().map_or(&file, |section| &section.contents);
     let (_, request) = X509CertificationRequest::from_der(der).map_err(|_| {
         CommandError::file(path, "expected a certificate signing request in PEM or DER")
     })?;
@@ -104,13 +104,8 @@ fn openssl_verifies(der: &[u8]) -> bool {
 /// Asks the node whether the certificate would log in, and returns the node's warnings.
 fn check(client: &Client, name: &str, der: &[u8]) -> Result<Vec<String>, CommandError> {
     let query = json!({ "name": name, "der": STANDARD.encode(der) });
-    match client.query::<Checked>("/api/v1/certificates/check", &query) {
-        Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => Ok(vec![
-            "the node runs an older release, and has not checked that the certificate can log in"
-                .to_owned(),
-        ]),
-        checked => Ok(checked?.warnings),
-    }
+    let checked: Checked = client.query("/api/v1/certificates/check", &query)?;
+    Ok(checked.warnings)
 }
 
 // === impl IssueArguments ===
