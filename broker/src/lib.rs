@@ -24,7 +24,7 @@ mod topic_traffic;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use mainstem_admin_types::tier::RestoreStatus;
+use mainstem_admin_types::{tier::RestoreStatus, topic_text::TopicText};
 pub use mainstem_broker_core::{
     Acks, AlterOp, BrokerDeps, BrokerError, Caller, ConfigResource, Core, ErrorCode,
     FetchPartition, FoundOffset, Isolation, KAFKA_LISTENER, NewPartitionsRequest, NewTopicRequest,
@@ -144,7 +144,7 @@ impl Broker {
 
     /// Describes the faults of a node that is otherwise serving: failed partitions, and lost or
     /// corrupt segments.
-    pub fn degraded(&self) -> Vec<String> {
+    pub fn degraded(&self) -> Vec<TopicText> {
         self.core.degraded()
     }
 

@@ -6,7 +6,7 @@
 
 use std::sync::{Arc, Weak};
 
-use mainstem_admin_types::common::Error;
+use mainstem_admin_types::{common::Error, topic_text::TopicText};
 use mainstem_broker_core::{
     coordinator::InternalTopic,
     query::fanout::{self, Answers, Failure, Responder},
@@ -107,7 +107,7 @@ impl LinkNode {
     }
 
     /// Lists the faults that leave the node ready, and the topics whose publishes wait for the disk.
-    pub fn faults(&self) -> Vec<String> {
+    pub fn faults(&self) -> Vec<TopicText> {
         let mut faults = self.0.degraded();
         faults.extend(self.0.maintenance.describe_held_topics());
         faults

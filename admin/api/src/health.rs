@@ -2,24 +2,24 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use axum::http::header::USER_AGENT;
 use mainstem_admin_types::{
-    attention::{Advisory, Attention, Kind, Severity},
+    attention::{Attention, Kind, Severity},
     debug::File,
     health::{Health, Verdict},
 };
+use mainstem_broker::Rights;
 use mainstem_env::Timeline;
-use mainstem_metadata::{Complete, FeatureLevel, Image};
+use mainstem_metadata::{Complete, Image};
 use mainstem_record::BrokerId;
 use mainstem_replication::Counts;
 use serde::Deserialize;
 
 use super::{
-    Admin, Started, advisory,
+    Admin, Started,
     call::Call,
     comparison, debug,
+    findings::Findings,
     reply::{Reply, as_json},
-    status::faults_of,
 };
 
 /// The timeout for the other nodes to report their status.
@@ -31,10 +31,8 @@ const CLOCK_STEP_SHOWN_S: i64 = 24 * 3600;
 #[derive(Deserialize)]
 struct Status {
     not_ready_because: Vec<String>,
-    degraded: Vec<String>,
-    /// Absent from the status of a node of 0.5.0 or older.
-    #[serde(default)]
-    advisories: BTreeSet<Advisory>,
+    #[serde(flatten)]
+    findings: Findings,
 }
 
 fn partitions(count: u64, severity: Severity, state: &str) -> Option<Attention> {
@@ -80,21 +78,18 @@ fn not_ready(node: BrokerId, severity: Severity, reasons: &[String]) -> Vec<Atte
     reasons.iter().map(finding).collect()
 }
 
-fn degraded(node: BrokerId, faults: &[String]) -> Vec<Attention> {
-    let finding = |fault: &String| Attention::of_fault(node, fault);
-    faults.iter().map(finding).collect()
-}
-
-fn advisories(node: BrokerId, advisories: &BTreeSet<Advisory>) -> Vec<Attention> {
-    let finding = |advisory| Attention::of_advisory(node, advisory);
-    advisories.iter().map(finding).collect()
-}
-
-/// Whether the caller is the command line of 0.5.0, whose `--nodes` does not know advisories. That
-/// flag accepts any verdict without reasons, so this caller gets the advisories among the notes.
-fn predates_advisories(call: &Call) -> bool {
-    let agent = call.head.headers.get(USER_AGENT);
-    agent.is_some_and(|agent| agent.as_bytes().starts_with(b"mainstem/0.5."))
+/// Converts a node's faults and advisories, which are the only findings that can name a topic.
+fn reported(node: BrokerId, findings: Findings, rights: Rights<'_>) -> Vec<Attention> {
+    let shown = findings.shown_to(rights);
+    let faults = shown
+        .degraded
+        .iter()
+        .map(|fault| Attention::of_fault(node, fault));
+    let advisories = shown
+        .advisories
+        .iter()
+        .map(|advisory| Attention::of_advisory(node, advisory));
+    faults.chain(advisories).collect()
 }
 
 /// Describes the last step of the cluster's time, if it is recent.
@@ -141,7 +136,11 @@ pub(super) fn other_nodes(here: &Started) -> BTreeSet<BrokerId> {
 }
 
 /// Collects the faults of all other nodes.
-async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<Attention> {
+async fn faults_of_others(
+    admin: &Arc<Admin>,
+    here: &Started,
+    rights: Rights<'_>,
+) -> Vec<Attention> {
     let env = &here.core.env;
     let image = here.core.image();
     let mut faults = Vec::new();
@@ -170,8 +169,7 @@ async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<Attention> 
                     Severity::Degraded,
                     &status.not_ready_because,
                 ));
-                faults.extend(degraded(node, &status.degraded));
-                faults.extend(advisories(node, &status.advisories));
+                faults.extend(reported(node, status.findings, rights));
                 continue;
             }
             Ok(Ok(Err(why))) => why,
@@ -187,8 +185,9 @@ async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<Attention> 
 pub(super) async fn health(call: Call) -> Reply {
     let admin = call.admin().clone();
     let here = admin.node()?;
+    let rights = call.rights()?;
     let (mut found, differences) = tokio::join!(
-        faults_of_others(&admin, here),
+        faults_of_others(&admin, here, rights),
         comparison::differences(here)
     );
 
@@ -233,8 +232,7 @@ pub(super) async fn health(call: Call) -> Reply {
         found.extend(partitions(count, severity, state));
     }
 
-    found.extend(degraded(me, &faults_of(here)));
-    found.extend(advisories(me, &advisory::of_node(here)));
+    found.extend(reported(me, Findings::of(here), rights));
     found.extend(differences.iter().map(|difference| {
         let predicate = difference.predicate();
         Attention::of_node(difference.node, Severity::Degraded, &predicate).into_advisory()
@@ -249,18 +247,10 @@ pub(super) async fn health(call: Call) -> Reply {
         found.push(Attention::of_cluster(Kind::Clock, Severity::Note, text));
     }
 
-    let rights = call.rights()?;
-    for finding in &mut found {
-        rights.redact_text(&mut finding.text);
-        if finding.advisory && image.feature_level < FeatureLevel::V6 {
-            finding.severity = Severity::Note;
-        }
-    }
-
-    Ok(as_json(&health_of(found, predates_advisories(&call))))
+    Ok(as_json(&health_of(found)))
 }
 
-fn health_of(mut attention: Vec<Attention>, lists_advisories_as_notes: bool) -> Health {
+fn health_of(mut attention: Vec<Attention>) -> Health {
     attention.sort_by_key(|finding| finding.severity);
     let verdict = match attention.first().map(|finding| finding.severity) {
         Some(Severity::Impaired) => Verdict::Impaired,
@@ -271,7 +261,7 @@ fn health_of(mut attention: Vec<Attention>, lists_advisories_as_notes: bool) -> 
     let mut reasons = Vec::new();
     let mut notes = Vec::new();
     for finding in &attention {
-        if finding.severity == Severity::Note || (finding.advisory && lists_advisories_as_notes) {
+        if finding.severity == Severity::Note {
             notes.push(finding.text.clone());
         } else {
             reasons.push(finding.text.clone());

@@ -31,6 +31,7 @@ mod console;
 pub mod debug;
 pub mod denials;
 mod dispatch;
+mod findings;
 mod groups;
 mod health;
 mod links;

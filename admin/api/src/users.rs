@@ -53,7 +53,7 @@ pub(super) async fn list(call: Call) -> Reply {
         .filter(|limit| (1..=USERS_PAGE_MAX).contains(limit))
         .ok_or_else(invalid)?;
 
-    let other_logins = Some(other_logins(&call.admin().node()?.config));
+    let other_logins = other_logins(&call.admin().node()?.config);
     let page = move || {
         let prefix = prefix.unwrap_or_default();
         let is_wanted = |name: &str| name.starts_with(&prefix) && search.finds(name);
@@ -265,7 +265,6 @@ fn importable(
     }
     let user = ImportedUser { name, hash };
     user.check().map_err(Rejection::Invalid)?;
-    security.users().check_level(&user)?;
     Ok(user)
 }
 

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use mainstem_admin_types::backup::MissingRange;
+use mainstem_admin_types::{backup::MissingRange, topic_text::TopicText};
 use mainstem_broker_core::{Core, ErrorCode, TopicError, tier::RouteConflict};
 use mainstem_log::PartitionError;
 use mainstem_metadata::{ApplyError, ProposeError};
@@ -75,8 +75,7 @@ pub(super) enum BackupError {
     UnknownPage,
     #[error(
         "found no point at which every transaction is whole; a commit is waiting for a partition, or \
-         commits never pause while they span over 256 partitions or the feature level is below 3 \
-         (upgrade all nodes, and remove mainstem.feature.level.max where it is set)"
+         commits never pause while they span over 256 partitions"
     )]
     NoCut,
     #[error(
@@ -89,8 +88,6 @@ pub(super) enum BackupError {
     Overtaken,
     #[error("topic {0} needs more than {TOPIC_PACKS_MAX} packs; leave it out with --topics")]
     TooManyPacks(String),
-    #[error("{0} are corrupt; leave that topic out with --topics")]
-    CorruptRecords(MissingRange),
     #[error("node {0} is writing a backup to this store; try again when it has ended")]
     Locked(BrokerId),
     #[error("failed to find this backup's lock: {0}")]
@@ -199,6 +196,39 @@ pub(super) enum ClusterUse {
     OffsetsOrSessions,
     #[error("it has had share groups")]
     ShareGroups,
+}
+
+impl BackupError {
+    /// Returns the error's text with its topic names. A variant that is not listed stays unmarked.
+    pub(super) fn text(&self) -> TopicText {
+        match self {
+            Self::UnknownTopic(name)
+            | Self::TooManyPacks(name)
+            | Self::TopicNotInBackup(name)
+            | Self::NeedsTierRestore(name)
+            | Self::CorruptRecords(MissingRange { topic: name, .. })
+            | Self::InUse(ClusterUse::Topic(name) | ClusterUse::NameTaken(name)) => {
+                TopicText::about(name, self)
+            }
+            Self::JobRunning
+            | Self::Stopping
+            | Self::Restoring
+            | Self::PrivateTmp(_)
+            | Self::NoCut
+            | Self::Overtaken
+            | Self::Locked(_)
+            | Self::NotListed
+            | Self::ForeignWriter
+            | Self::UnknownBackup
+            | Self::AlreadyRestored
+            | Self::NeedsSecurity
+            | Self::OtherRestore
+            | Self::OtherBackup
+            | Self::OtherNode
+            | Self::TakenOver => TopicText::plain(self),
+            _ => self.to_string().into(),
+        }
+    }
 }
 
 /// Builds the error for a partition that cannot be read or written at present.

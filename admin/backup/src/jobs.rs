@@ -4,7 +4,10 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
-use mainstem_admin_types::backup::{BackupInfo, JobStatus, RestoreFrom};
+use mainstem_admin_types::{
+    backup::{BackupInfo, JobStatus, RestoreFrom},
+    topic_text::TopicText,
+};
 use mainstem_broker_core::{Caller, TopicError};
 use mainstem_env::BoxFuture;
 use parking_lot::Mutex;
@@ -46,7 +49,7 @@ struct Latest {
     failed_start: Option<JobStatus>,
     /// The problem with the scheduled backups that the schedule's last check has found. `None` if
     /// there is none, or if this node does not run the schedule.
-    fault: Option<String>,
+    fault: Option<TopicText>,
     /// The monotonic time at which this node's last backup or restore job began.
     begun: Duration,
 }
@@ -90,7 +93,7 @@ impl Job {
         self.0.lock().failed_start = status;
     }
 
-    pub(super) fn set_fault(&self, fault: Option<String>) {
+    pub(super) fn set_fault(&self, fault: Option<TopicText>) {
         self.0.lock().fault = fault;
     }
 
@@ -106,11 +109,13 @@ impl Job {
         });
     }
 
-    pub(super) fn warn(&self, warning: String) {
+    pub(super) fn warn(&self, warning: impl Into<TopicText>) {
+        let warning: TopicText = warning.into();
         tracing::warn!(%warning, "backup or restore has a warning");
         self.update(|status| {
             if status.warnings.len() < WARNINGS_MAX {
-                status.warnings.push(warning);
+                status.warnings.push(warning.to_string());
+                status.marked_texts.push(warning);
             }
         });
     }
@@ -218,9 +223,9 @@ impl BackupService {
 
     /// Describes the fault of the scheduled backups, if this node takes them, without a request to
     /// the store. The text begins with `backup: `.
-    pub fn backup_fault(&self) -> Option<String> {
+    pub fn backup_fault(&self) -> Option<TopicText> {
         let fault = self.job.0.lock().fault.clone()?;
-        Some(format!("backup: {fault}"))
+        Some(TopicText::plain("backup: ").then(fault))
     }
 
     pub(super) fn archive(&self, url: Option<&str>) -> Result<Archive, BackupError> {
@@ -279,7 +284,10 @@ impl BackupService {
                 status.step = None;
                 match result {
                     Ok(backup) => status.backup = Some(backup),
-                    Err(error) => status.error = Some(error.to_string()),
+                    Err(error) => {
+                        status.error = Some(error.to_string());
+                        status.marked_texts.push(error.text());
+                    }
                 }
             });
         });

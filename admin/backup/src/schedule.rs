@@ -3,7 +3,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use mainstem_admin_types::backup::{BackupState, JobStatus};
+use mainstem_admin_types::{
+    backup::{BackupState, JobStatus},
+    topic_text::TopicText,
+};
 use mainstem_broker_core::gauges::count;
 use mainstem_config::TierUrl;
 use mainstem_env::metric;
@@ -113,11 +116,13 @@ impl Schedule {
             let failure = self.look().await.err().map(|error| {
                 tracing::warn!(%error, "failed to start the scheduled backup");
                 self.failing.set(1);
-                let text = format!("failed to start the scheduled backup: {error}");
+                let text =
+                    TopicText::plain("failed to start the scheduled backup: ").then(error.text());
                 self.service.job.set_fault(Some(text.clone()));
                 JobStatus {
                     id: Uuid::from_bytes(core.env.random_uuid()),
-                    error: Some(text),
+                    error: Some(text.to_string()),
+                    marked_texts: vec![text],
                     ..JobStatus::default()
                 }
             });
@@ -185,7 +190,7 @@ impl Schedule {
         let fault = match self.service.judge(&listing, interval_ms) {
             // The first backup is due, and either arrives or fails.
             (BackupState::Good | BackupState::None, _) => None,
-            (_, reason) => Some(reason),
+            (state, reason) => Some(state.mark(&reason)),
         };
         self.service.job.set_fault(fault);
 

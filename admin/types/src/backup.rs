@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::topic_text::TopicText;
+
 /// The body of `POST /backup/start`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -65,6 +67,9 @@ pub struct JobStatus {
     /// The reason why the backup or restore has failed. `None` while the job runs, and after a
     /// success.
     pub error: Option<String>,
+    /// The warnings and the error with their topic names. Only other nodes get this list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub marked_texts: Vec<TopicText>,
 }
 
 /// The schedule of backups, and this cluster's backups in the schedule's store.
@@ -152,5 +157,17 @@ impl BackupInfo {
     /// Whether the backup holds all records of all topics.
     pub fn is_complete(&self) -> bool {
         self.topics.is_empty() && self.missing.is_empty()
+    }
+}
+
+impl BackupState {
+    /// Marks the sentence that explains this state. Only that of a failure quotes an error, which
+    /// may name any topic.
+    pub fn mark(self, reason: &str) -> TopicText {
+        if self == Self::Failed {
+            reason.to_owned().into()
+        } else {
+            TopicText::plain(reason)
+        }
     }
 }

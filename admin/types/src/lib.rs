@@ -20,5 +20,6 @@ pub mod operator;
 pub mod rows;
 pub mod security;
 pub mod tier;
+pub mod topic_text;
 pub mod user_test;
 pub mod warnings;

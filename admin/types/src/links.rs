@@ -6,6 +6,8 @@ use mainstem_metadata::links::LinkSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::topic_text::TopicText;
+
 /// The state of a link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -46,6 +48,9 @@ pub struct Status {
     /// The MQTT topic of a message that the two fields above name; see `Links::shown_to`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named_topic: Option<String>,
+    /// `last_error` with its Kafka topic names. Only other nodes get this list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub marked_texts: Vec<TopicText>,
     /// The unacknowledged records, and the unread records of the link's partitions.
     pub lag_records: Option<u64>,
     /// The age of the first unacknowledged record.
@@ -140,17 +145,15 @@ pub struct AlterLink {
     pub check: Option<bool>,
 }
 
-/// The body of `/links/skip`. Defaults are not serialized, because a node of an earlier release
-/// rejects unknown fields.
+/// The body of `/links/skip`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SkipLink {
     pub name: String,
     /// The topic whose first set-aside message is deleted. `None` passes the blocked record.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
     /// True to delete all set-aside messages of `topic`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub all: bool,
 }
 
@@ -160,7 +163,6 @@ pub struct SkipLink {
 pub struct RetryLink {
     pub name: String,
     /// The topic whose set-aside messages are sent. `None` stands for all topics.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
 }
 

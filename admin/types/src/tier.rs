@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use mainstem_record::Offset;
 use serde::{Deserialize, Serialize};
 
+use crate::topic_text::TopicText;
+
 /// The status of one tiered partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TierStatus {
@@ -33,12 +35,10 @@ pub struct StartRestore {
     /// The topics to restore. Empty means all.
     #[serde(default)]
     pub topics: BTreeSet<String>,
-    /// Whether the store is taken over without watching for an owner that still runs. The field is
-    /// omitted while false, because a node of release 0.2.0 rejects it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// Whether the store is taken over without watching for an owner that still runs.
+    #[serde(default)]
     pub force: bool,
     /// The offsets to skip behind each partition's records. With `None`, no offset is used twice.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset_gap: Option<u64>,
 }
 
@@ -59,6 +59,9 @@ pub struct RestoreStatus {
     pub warnings: Vec<String>,
     /// The reason for the failure. `None` unless the restore has failed.
     pub error: Option<String>,
+    /// The warnings and the error with their topic names.
+    #[serde(skip)]
+    pub marked_texts: Vec<TopicText>,
 }
 
 /// A topic of the store that the cluster has after the restore.

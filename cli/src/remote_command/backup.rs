@@ -17,9 +17,9 @@ use mainstem_admin_backup::{
     UserIds,
 };
 use mainstem_admin_types::backup::{RestoreFrom, StartBackup};
-use mainstem_config::edit_distance;
 use mainstem_process::escape;
 use serde::Serialize;
+use strsim::levenshtein;
 use uuid::Uuid;
 
 use super::{
@@ -204,7 +204,7 @@ impl BackupArguments {
                 };
                 run_job(
                     &self.options,
-                    "/backup/start",
+                    "/api/v1/backup/start",
                     &body,
                     "backed up",
                     PARTIAL_BACKUP_ADVICE,
@@ -268,7 +268,7 @@ impl BackupArguments {
                         partition,
                         from,
                     };
-                    let page: Page = client.post("/backup/records", &read)?;
+                    let page: Page = client.post("/api/v1/backup/records", &read)?;
                     (partitions, next) = (page.partitions, page.next);
                     newest.add(page);
                 }
@@ -282,12 +282,12 @@ impl BackupArguments {
         };
         Store::ALL.into_iter().try_for_each(&mut copy)?;
 
-        let mut catalog: Box<Catalog> = client.post("/backup/catalog", &())?;
+        let mut catalog: Box<Catalog> = client.post("/api/v1/backup/catalog", &())?;
         // An older node does not have the share store. The catalog is fetched again after the copy,
         // because the store's offsets must not exceed the catalog's end offsets.
         if catalog.has(Store::Shares) {
             copy(Store::Shares)?;
-            catalog = client.post("/backup/catalog", &())?;
+            catalog = client.post("/api/v1/backup/catalog", &())?;
         }
 
         // An older node lacks these two stores as well. The records depend on no offsets, and may
@@ -324,7 +324,7 @@ fn check_is_no_subcommand(path: &Path) -> Result<(), CommandError> {
         let is_synonym = SYNONYMS
             .into_iter()
             .any(|(typed, meant)| typed == name && meant == *word);
-        edit_distance(&name, word) <= 1 || is_scrambled || is_synonym
+        levenshtein(&name, word) <= 1 || is_scrambled || is_synonym
     };
     match ["list", "status", "verify"].into_iter().find(is_near) {
         Some(word) if !name.contains('/') => Err(CommandError::Usage(format!(
@@ -390,7 +390,7 @@ impl RestoreArguments {
             };
             let code = run_job(
                 &self.options,
-                "/restore/start",
+                "/api/v1/restore/start",
                 &body,
                 "restored",
                 PARTIAL_RESTORE_ADVICE,
@@ -430,13 +430,14 @@ impl RestoreArguments {
         }
 
         let client = Client::for_backups(&self.options)?.waiting(BEGIN_WAIT_MAX);
-        let Restored { run, warnings } = client.post("/restore/catalog", &begin)?;
+        let Restored { run, warnings } = client.post("/api/v1/restore/catalog", &begin)?;
         for warning in &warnings {
             output::warn(warning);
         }
         warn_of_uncertain(&user_ids.uncertain());
 
-        let write = |chunk| client.post::<()>("/restore/records", &WriteRecords { run, chunk });
+        let write =
+            |chunk| client.post::<()>("/api/v1/restore/records", &WriteRecords { run, chunk });
         let written = read(path, |line| match line {
             Line::Records(chunk) => write(Some(user_ids.mark_removed(chunk))),
             _ => Ok(()),

@@ -3,9 +3,7 @@ use std::{collections::BTreeSet, fs, net::SocketAddr};
 use proptest::prelude::*;
 
 use super::*;
-use crate::{
-    FILE_BYTES_MAX, broker_keys, env::env_name, load_file, suggest::distance, value::Allowed,
-};
+use crate::{FILE_BYTES_MAX, broker_keys, env::env_name, load_file, value::Allowed};
 
 pub(super) fn file(contents: &str) -> Sources {
     Sources {
@@ -475,21 +473,9 @@ fn every_hint_is_a_key() {
     assert_eq!(nearest("zzzzzzzz"), None);
 }
 
-#[test]
-fn distance_counts_edits() {
-    let cases = [
-        ("", "", 0),
-        ("abc", "", 3),
-        ("kitten", "sitting", 3),
-        ("ab", "ba", 2),
-    ];
-    for (a, b, expected) in cases {
-        assert_eq!((distance(a, b), distance(b, a)), (expected, expected));
-    }
-}
-
 proptest! {
     #[test]
+    #[ignore = "long: run by `make test-long`"]
     fn no_input_panics(
         contents in "([a-z\\.\"\\[\\]{}=, 0-9\n#]{0,60}|(mqtt|kafka|node|\\.|id|listen| = |1|\"|\n){0,30}|\\PC{0,40})",
         name in "MAINSTEM_.{0,20}",

@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use mainstem_admin_types::topic_text::TopicText;
 use mainstem_broker::{Image, Isolation, RetainedRecord};
 use mainstem_broker_core::routing::Reader;
 use mainstem_broker_follower::{Begin, LogFollower, NextRead, StartAt, TailPosition, TopicTails};
@@ -148,11 +149,11 @@ impl Feeds {
         let image = selection.node.image();
         for (id, backlog) in &checkpoint.backlogs {
             if image.topic_by_id(*id).is_none() {
-                let topic = format!("topic {}", backlog.name);
+                let topic = TopicText::plain("topic ").then_topic(&backlog.name);
                 if backlog.is_read {
                     counters.deleted(&topic);
                 }
-                counters.lost_with(&topic, backlog.unsent);
+                counters.lost_with(topic, backlog.unsent);
             }
         }
 
@@ -415,10 +416,10 @@ impl Feeds {
     ) {
         let is_blind = feeds.values().any(|feed| feed.reader.is_none());
         for backlog in backlogs.values() {
-            let topic = format!("topic {}", backlog.name);
+            let topic = TopicText::plain("topic ").then_topic(&backlog.name);
             self.counters.deleted(&topic);
             if backlog.unsent > 0 || is_blind {
-                self.counters.lost_with(&topic, backlog.unsent);
+                self.counters.lost_with(topic, backlog.unsent);
             }
         }
     }

@@ -63,6 +63,7 @@ mod violation;
 
 use std::sync::Arc;
 
+use mainstem_admin_types::topic_text::TopicText;
 pub use mainstem_metadata::links::LinkSpec;
 
 pub use crate::{
@@ -75,4 +76,4 @@ pub use crate::{
 
 /// Describes the fault of this node's scheduled backups, if there is one. An MQTT link reports it to
 /// the remote.
-pub type BackupFault = Arc<dyn Fn() -> Option<String> + Send + Sync>;
+pub type BackupFault = Arc<dyn Fn() -> Option<TopicText> + Send + Sync>;

@@ -9,12 +9,12 @@
 
 use std::time::Duration;
 
-use mainstem_broker::{Broker, FeatureLevel, LINK_CLIENT_PREFIX, LinkNode, LinkStore};
+use mainstem_broker::{Broker, LINK_CLIENT_PREFIX, LinkNode, LinkStore};
 use mainstem_broker_core::routing::wire::{Claim, Guard, GuardKind};
 use mainstem_record::LeaderEpoch;
 use parking_lot::Mutex;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, plain};
 
 /// The pause between the checks of a node that may be fenced. The supervisor stops the link if that lasts.
 const FENCED_PAUSE: Duration = Duration::from_millis(20);
@@ -63,7 +63,7 @@ impl Ownership {
     pub(crate) async fn confirm(&self) -> Result<(), Failure> {
         if self.may_move() {
             self.node.newest_image().await.map_err(|error| {
-                Failure::retry(format!(
+                Failure::retry(plain!(
                     "failed to confirm that this node runs the link: {error}"
                 ))
             })?;
@@ -76,17 +76,16 @@ impl Ownership {
         self.node.image().brokers.len() > 1
     }
 
-    /// The condition of the link's next local appends; `None` below feature level 4.
-    pub(crate) fn guard(&self) -> Result<Option<Guard>, Failure> {
+    /// The condition of the link's next local appends.
+    pub(crate) fn guard(&self) -> Result<Guard, Failure> {
         let claim = Claim {
             term: self.epoch()?.0.cast_unsigned(),
             owner: self.node.me(),
         };
-        let is_understood = self.node.image().feature_level >= FeatureLevel::V4;
-        Ok(is_understood.then(|| Guard {
+        Ok(Guard {
             client: format!("{LINK_CLIENT_PREFIX}{}", self.name).into(),
             claim: Some(claim),
             kind: GuardKind::Present,
-        }))
+        })
     }
 }

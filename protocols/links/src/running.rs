@@ -3,7 +3,10 @@
 
 use std::{collections::BTreeMap, fmt::Display, ops::Range, sync::Arc, time::Duration};
 
-use mainstem_admin_types::links::{State, Status};
+use mainstem_admin_types::{
+    links::{State, Status},
+    topic_text::TopicText,
+};
 use mainstem_broker::{Broker, Caller, FeatureLevel};
 use mainstem_broker_core::routing::wire::Guard;
 use mainstem_env::Timeline;
@@ -17,7 +20,7 @@ use crate::{
     BackupFault,
     checkpoint::{Checkpoint, Received, SharedProducer},
     condition::{Condition, Moment, Transit},
-    failure::Failure,
+    failure::{Failure, plain},
     feeds::Feeds,
     kafka,
     loops::Marker,
@@ -280,12 +283,7 @@ impl Running {
         }
         let condition = self.condition.lock();
         let (state, failure) = condition.state(self.moment());
-        // A node of an earlier release cannot read the state `stalled`.
-        let is_known = self.broker.image().feature_level >= FeatureLevel::V4;
-        match state {
-            State::Stalled if !is_known => (State::Blocked, failure.cloned()),
-            state => (state, failure.cloned()),
-        }
+        (state, failure.cloned())
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -310,7 +308,7 @@ impl Running {
             .map(|waited| waited.as_secs());
         let stall = match stalled_seconds {
             Some(seconds) if state == State::Stalled => {
-                Some(format!("the link has made no progress for {seconds} s"))
+                Some(plain!("the link has made no progress for {seconds} s"))
             }
             _ => None,
         };
@@ -321,16 +319,18 @@ impl Running {
         let could_set_aside =
             !spec::sets_aside(spec) && record.and_then(|name| self.outbox.find(name)).is_some();
         let advice = could_set_aside
-            .then(|| "with --on-reject set-aside, other messages would go on".to_owned());
-        let errors = stall
+            .then(|| plain!("with --on-reject set-aside, other messages would go on"));
+        let error = stall
             .into_iter()
             .chain(reason)
             .chain(advice)
-            .chain(self.counters.losses());
+            .chain(self.counters.losses())
+            .reduce(|first, second| first.then("; ").then(second));
 
         Status {
             state,
-            last_error: errors.reduce(|first, second| format!("{first}; {second}")),
+            last_error: error.as_ref().map(ToString::to_string),
+            marked_texts: Vec::from_iter(error),
             blocked_record: cause.as_ref().and_then(|cause| cause.record.clone()),
             named_topic: failure.and_then(|failure| failure.topic.clone()),
             lag_records: lags.map(|(out, inbound)| (out + pending).saturating_add(inbound)),
@@ -351,8 +351,8 @@ impl Running {
     }
 
     /// Describes the trouble of a link that needs an operator. The text begins with `link NAME `,
-    /// and names no topic, because its reader may lack the right to that topic.
-    pub(crate) fn fault(&self) -> Option<String> {
+    /// and names no MQTT topic, because its reader may lack the right to that topic.
+    pub(crate) fn fault(&self) -> Option<TopicText> {
         let now = self.remote.env.now();
         let (state, current_failure) = self.state();
         let (set_aside, _) = self.set_aside.summary();
@@ -379,8 +379,8 @@ impl Running {
             _ => current_failure.as_ref(),
         };
         Some(match cause.filter(|cause| cause.topic.is_none()) {
-            Some(cause) => format!("link {} {trouble}: {}", self.name, cause.reason),
-            None => format!("link {} {trouble}", self.name),
+            Some(cause) => plain!("link {} {trouble}: ", self.name).then(cause.reason.clone()),
+            None => plain!("link {} {trouble}", self.name),
         })
     }
 
@@ -465,7 +465,6 @@ impl Running {
         let mut backlogs = self.feeds.backlogs();
         self.outbox.add_unsent(&mut backlogs);
 
-        let is_level_4 = image.feature_level >= FeatureLevel::V4;
         // The positions are read first, so that no position passes a deletion that the copies do
         // not list.
         let copies = self.feeds.refill.copies(&self.outbox);
@@ -474,7 +473,7 @@ impl Running {
         resent_ends.retain(|id, end| sent.offsets.get(id).is_some_and(|next| *next < *end));
 
         let mut checkpoint = Checkpoint {
-            copies: is_level_4.then_some(copies),
+            copies: Some(copies),
             producer: self.producer.lock().clone(),
             backlogs,
             link_id: self.link.id,
@@ -564,7 +563,7 @@ impl Running {
     }
 
     /// Checks that the link may store inbound records now. Returns the guard for the appends.
-    pub(crate) async fn admit_appends(&self) -> Result<Option<Guard>, Failure> {
+    pub(crate) async fn admit_appends(&self) -> Result<Guard, Failure> {
         self.ownership.check().await?;
         self.selection.check_user()?;
         self.ownership.guard()

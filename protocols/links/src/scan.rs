@@ -1,5 +1,6 @@
 //! Reads the MQTT messages in a range of one partition, without moving the link's position.
 
+use mainstem_admin_types::topic_text::TopicText;
 use mainstem_broker::{Image, Isolation};
 use mainstem_broker_core::routing::Reader;
 use mainstem_log::{LabelFilters, Read, ReadError};
@@ -25,7 +26,7 @@ pub(crate) struct Scan<'a> {
 }
 
 fn unreadable(source: &Source) -> Failure {
-    Failure::retry(format!("failed to read topic {}", source.topic))
+    Failure::retry(TopicText::plain("failed to read topic ").then_topic(&source.topic))
 }
 
 impl<'a> Scan<'a> {

@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use mainstem_admin_types::topic_text::TopicText;
 use mainstem_broker::{Broker, Image, LinkCalls, LinkNode, LinkStore};
 use mainstem_metadata::links::Link;
 use tokio::sync::{oneshot, watch};
@@ -223,7 +224,7 @@ impl Supervisor {
 
             let deleted = async {
                 let guard = Ownership::new(&self.broker, &name, since).guard().ok()?;
-                set_aside::clear(node, &name, guard.as_ref()).await.ok()?;
+                set_aside::clear(node, &name, &guard).await.ok()?;
                 self.store.save(&name, None).await.ok()
             };
             // The deletion is retried for as long as the checkpoint exists.
@@ -237,7 +238,7 @@ impl Supervisor {
     }
 
     /// Describes each link of this node that needs an operator.
-    pub(crate) fn faults(&self) -> Vec<String> {
+    pub(crate) fn faults(&self) -> Vec<TopicText> {
         let all: Vec<_> = self.running.borrow().values().cloned().collect();
         all.iter().filter_map(|link| link.fault()).collect()
     }

@@ -3,6 +3,7 @@
 import importlib
 import json
 import threading
+import urllib.request
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import unquote
 
@@ -133,7 +134,7 @@ def fetch_map(scripted, topic, key_type):
     return api
 
 
-def test_a_registrys_map_is_an_object_and_a_list_of_entries(scripted):
+def test_a_registrys_map_is_a_list_of_entries_only_if_a_key_repeats(scripted):
     api = fetch_map(scripted, "tagged", "string")
     repeated = {"tags": [{"key": "a", "value": 3}, {"key": "a", "value": 4}]}
     for value in ({"tags": {"a": 1}}, {"tags": [{"key": "a", "value": 2}]}, repeated):
@@ -141,10 +142,8 @@ def test_a_registrys_map_is_an_object_and_a_list_of_entries(scripted):
 
     assert decoded(api, "tagged") == [{"tags": {"a": 1}}, {"tags": {"a": 2}}, repeated]
     assert column(api, "tagged", "tags.a") == ["1", "2", "4"]
-    assert column(api, "tagged", "tags.0.value") == ["1", "2", "3"]
+    assert column(api, "tagged", "tags.0.value") == [None, None, "3"]
     assert column(api, "tagged", "tags.1.key") == [None, None, "a"]
-    assert json.loads(column(api, "tagged", "tags.0")[0]) == {"key": "a", "value": 1}
-    assert len(api.records(topic="tagged", where="tags.0.value>1")) == 2
 
 
 def test_a_missing_key_is_not_taken_for_a_position(scripted):
@@ -154,7 +153,6 @@ def test_a_missing_key_is_not_taken_for_a_position(scripted):
 
     assert column(api, "slots", "tags.0")[:2] == ["1", None]
     assert column(api, "slots", "tags.7") == [None, "2", "4"]
-    assert column(api, "slots", "tags.0.value") == ["1", "2", "3"]
 
 
 def test_a_map_of_a_file_keeps_the_last_entry_of_a_key(scripted):
@@ -222,6 +220,38 @@ def test_only_the_registrys_own_404_means_that_an_id_is_unknown(scripted):
     until(lambda: not search("unknown-id"), "a complete search")
     produce(api, "wrong-path", b"\0\0\0\0\4\2")
     until(lambda: "status 404" in str(search("wrong-path")), "an incomplete search")
+
+
+def test_the_login_is_the_first_line_of_its_file_and_no_proxy_is_used(make_broker, tmp_path, monkeypatch):
+    requests = []
+
+    class Recording(ScriptedRegistry):
+        def do_GET(self):
+            requests.append((self.path, self.headers["Authorization"]))
+            super().do_GET()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Recording) as server:
+        server.respond = lambda *_: (200, {"id": 1, "version": 1, "schema": '"string"'})
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}"
+        # The registry doubles as the proxy, to which a client would send a whole URL as the target.
+        monkeypatch.setenv("HTTP_PROXY", url)
+        for name in ("NO_PROXY", "no_proxy"):
+            monkeypatch.delenv(name, raising=False)
+        monkeypatch.setattr(urllib.request, "_opener", urllib.request.build_opener(urllib.request.ProxyHandler({})))
+        login = tmp_path / "login"
+        login.write_text("key:secret\r\n# until March\n", encoding="utf-8-sig")
+        node = make_broker("registry-login", {"schema.registry.url": url, "schema.registry.login.file": login})
+
+        set_schema(Api(node), "t", {"subject": "s"})
+        CommandLine(node).run("topic", "list")
+        assert set(requests) == {("/subjects/s/versions/latest", "Basic a2V5OnNlY3JldA==")}
+
+        login.write_text("key:secret\r\n", encoding="utf-16")
+        with pytest.raises(Rejected, match="save it as UTF-8"):
+            set_schema(Api(node), "t", {"subject": "s"})
+        node.stop()
+        server.shutdown()
 
 
 def filled(message):

@@ -146,7 +146,7 @@ def test_jobs_wait_for_an_offline_member_until_they_are_acknowledged(broker, vis
         api.post("/mqtt/publish", topic=topic, payload={"text": "x"}, qos=qos, properties=properties)
     becomes(lambda: backlog(broker, "jobs"), (3, 5))
     assert "backlog messages=0 payload_bytes=0 complete=true" in cli.text("mqtt", "device", "jobs")
-    assert " waiting=3 " in cli.error("mqtt", "device", "jobs", code=0)
+    assert re.search(r"^shared filter=.* waiting=3 ", cli.text("mqtt", "device", "jobs"), re.MULTILINE)
     assert re.search(r"\$share/jobs/jobs/0 +3 +5h", cli.on_terminal("mqtt", "device", "jobs"))
     (line,) = cli.text("mqtt", "subscriptions", "--shared", "--topic", "jobs/0").splitlines()
     assert " waiting=3 waiting_complete=true " in line and " online=0 offline=1 " in line
@@ -241,16 +241,6 @@ def test_a_denied_topic_shows_in_no_lag_time(secured):
         assert page["next"] is None
         for listed in (page["items"], viewer.get("/mqtt/device", client_id="worker")["shared"]):
             assert [one["filter"] for one in listed] == ["$share/w/open/#"]
-
-
-def test_shared_subscriptions_are_not_measured_below_feature_level_5(make_broker):
-    node = make_broker("lag-held", {"mainstem.feature.level.max": "4"})
-    with closing(history.Client(node, "worker")) as worker:
-        worker.subscribe("$share/w/jobs/#")
-        assert Api(node).get_status(SHARED) == 503
-        device = Api(node).get("/mqtt/device", client_id="worker")
-        assert device["backlog"]["complete"] and not device["shared"][0]["waiting"]["complete"]
-    node.stop()
 
 
 def test_every_node_shows_the_trend_and_admits_a_missing_leader(make_cluster):

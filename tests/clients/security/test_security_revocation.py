@@ -148,24 +148,11 @@ def test_a_rejected_or_unreadable_list_degrades_the_health_until_it_is_repaired(
     assert node.metric(REJECTED) == 1
     assert_rolling_change_goes_on(node)
 
-    # The `--nodes` of 0.5.0 passes if there are no reasons.
-    older = Api(node)
-    older.headers["User-Agent"] = "mainstem/0.5.0"
-    assert older.get("/cluster/health") == {**health, "reasons": [], "notes": health["reasons"]}
-
     node.crl.unlink()
     assert wait_finding(node, "failed to read it")["verdict"] == "degraded"
     replace_crl(node, good)
     until(lambda: Api(node).get("/cluster/health") == HEALTHY, "the node is healthy", LIMIT_S)
     assert node.metric(REJECTED) == 0
-
-
-def test_below_level_6_a_rejected_list_is_a_note(start):
-    node = start({"mainstem.feature.level.max": 5})
-    replace_crl(node, b"no list")
-    health = wait_finding(node, "it is not PEM")
-    assert (health["verdict"], health["reasons"], len(health["notes"])) == ("healthy", [], 1)
-    assert node.metric(REJECTED) == 1
 
 
 def test_a_list_of_an_unknown_issuer_gets_a_note(start):

@@ -277,7 +277,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-http-client",
         ],
     ),
-    ("mainstem-mosquitto", &["mainstem-broker"]),
+    (
+        "mainstem-mosquitto",
+        &["mainstem-config", "mainstem-broker"],
+    ),
     (
         "mainstem-import",
         &[
@@ -429,7 +432,7 @@ const CONFINED: &[(&str, &[&str])] = &[
             "mainstem-fuzz",
         ],
     ),
-    ("tokio-tungstenite", &["mainstem-mqtt"]),
+    ("tungstenite", &["mainstem-mqtt"]),
     ("hmac", &["mainstem-peers"]),
     ("sha2", &["mainstem-peers"]),
     ("axum", &["mainstem-admin-api"]),

@@ -1,7 +1,7 @@
 //! The operator's commands that retry or skip the messages that a link has set aside.
 
 use mainstem_admin_types::{common::Error, links::LinkInfo};
-use mainstem_broker::{Caller, FeatureLevel};
+use mainstem_broker::Caller;
 use mainstem_env::BoxFuture;
 use serde::{Deserialize, Serialize};
 
@@ -40,7 +40,7 @@ impl Order {
         let env = supervisor.node.env();
         match env.timeout(ORDER_WAIT, Box::pin(carried_out)).await {
             Ok(Some(Ok(count))) => Ok(Answer::Count(count)),
-            Ok(Some(Err(failure))) => Err(Error::Unavailable(failure.reason)),
+            Ok(Some(Err(failure))) => Err(Error::Unavailable(failure.reason.to_string())),
             Ok(None) | Err(_) => Err(Error::Unavailable(format!(
                 "link {} did not answer; check its set-aside messages before you try again",
                 self.name
@@ -94,13 +94,9 @@ impl Links {
             action,
         };
 
-        let mut count = 0;
-        if image.feature_level >= FeatureLevel::V4 {
-            let Answer::Count(answered) = self.ask(name, Request::SetAside(order)).await? else {
-                return Err(Error::Unavailable("unexpected response".to_owned()));
-            };
-            count = answered;
-        }
+        let Answer::Count(count) = self.ask(name, Request::SetAside(order)).await? else {
+            return Err(Error::Unavailable("unexpected response".to_owned()));
+        };
 
         let of_topic = topic.as_ref().map(|topic| format!(" of {topic}"));
         let messages = format!("set-aside messages{}", of_topic.unwrap_or_default());

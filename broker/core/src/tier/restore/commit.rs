@@ -1,7 +1,7 @@
 //! Applies a restore's changes: the store's marker, the MQTT routes, and the topics.
 
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use mainstem_admin_types::tier::TopicOutcome;
+use mainstem_admin_types::{tier::TopicOutcome, topic_text::TopicText};
 use mainstem_metadata::{
     Command, FeatureLevel, Hole, Image, ManifestRef, RestoredTopic, TIER_HOLES_MAX, TierRecord,
     Topic,
@@ -143,9 +143,7 @@ impl Restore {
     pub(super) fn check_routes(&self, plan: &RestorePlan) -> Result<(), RestoreError> {
         let image = self.core.image();
         let mut wanted = routes_of(&plan.topics);
-        if image.feature_level >= FeatureLevel::V3 {
-            check_order(plan, &wanted, &image)?;
-        }
+        check_order(plan, &wanted, &image)?;
         wanted.retain(|route| is_restored(plan, route));
         for route in &wanted {
             check_route_fits(&image, route, self.loses_topics, |_| true)?;
@@ -318,7 +316,7 @@ impl Restore {
             .gap
             .and_then(|gap| gap.raise_warning(&name, &histories))
         {
-            self.warn(warning);
+            self.warn(TopicText::about(&name, warning));
         }
 
         // The last tiered segment may end with a gap.
@@ -336,10 +334,11 @@ impl Restore {
         let wanted = description.replication_factor;
         let replicas = restored_replicas(wanted, data_brokers(&image).count());
         if replicas < wanted {
-            self.warn(format!(
+            let warning = format!(
                 "topic {name}: lowered the replication factor from {wanted} to the number of \
                  brokers, {replicas}"
-            ));
+            );
+            self.warn(TopicText::about(&name, warning));
         }
 
         let restored = RestoredTopic {
@@ -362,13 +361,11 @@ impl Restore {
             .await?;
         self.withdraw_unused(&created, &histories).await;
 
-        if image.feature_level >= FeatureLevel::V5 {
-            for (partition, gaps) in topic.details.gaps {
-                self.core
-                    .metadata
-                    .propose(Command::NoteGaps { partition, gaps })
-                    .await?;
-            }
+        for (partition, gaps) in topic.details.gaps {
+            self.core
+                .metadata
+                .propose(Command::NoteGaps { partition, gaps })
+                .await?;
         }
 
         self.audit("restore-topic", &format!("topic {}", created.name));
@@ -387,11 +384,12 @@ impl Restore {
             if let Some(layers) = &mut details.layers {
                 layers.chosen.insert(name.to_owned(), old.to_string());
             }
-            self.warn(format!(
+            let warning = format!(
                 "topic {}: set {name}={old} as in the old cluster, because this cluster's \
                  default of {new} would delete records",
                 topic.name
-            ));
+            );
+            self.warn(TopicText::about(&topic.name, warning));
         }
     }
 
@@ -406,10 +404,10 @@ impl Restore {
     ) -> Result<History, RestoreError> {
         let Continuation { base, epoch, .. } = continuation;
         let mut manifest = recovered.manifest;
-        let knows_log_start =
-            recovered.flaws.is_empty() && self.core.image().feature_level >= FeatureLevel::V5;
+        let knows_log_start = recovered.flaws.is_empty();
         for flaw in recovered.flaws {
-            self.warn(format!("topic {}: damage {flaw}", description.name));
+            let warning = format!("topic {}: damage {flaw}", description.name);
+            self.warn(TopicText::about(&description.name, warning));
         }
 
         let end = manifest.end();
@@ -447,12 +445,10 @@ impl Restore {
         let is_readable = manifest.segments() > 0 && log_start < end;
         let log_start = if is_readable {
             log_start
-        } else if self.core.image().feature_level >= FeatureLevel::V3 {
+        } else {
             // The log start is not `base`, because a consumer below the log start would be reset,
             // and would skip new records.
             log_start.max(end)
-        } else {
-            base
         };
 
         Ok(History {
@@ -562,7 +558,7 @@ mod tests {
     #[test]
     fn boundaries_that_cross_in_a_topic_that_is_left_out_reject_the_first_restore() {
         let image = Image {
-            feature_level: FeatureLevel::V3,
+            feature_level: FeatureLevel::FLOOR,
             ..Image::default()
         };
         let check = |in_a: [i64; 2]| {

@@ -21,7 +21,7 @@ mod serve;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use mainstem_admin_types::tier::RestoreStatus;
+use mainstem_admin_types::{tier::RestoreStatus, topic_text::TopicText};
 use mainstem_tier::Store;
 use parking_lot::Mutex;
 use uuid::Uuid;
@@ -79,7 +79,7 @@ pub fn start_restore(
     loses_topics: LosesTopics,
     offset_gap: Option<u64>,
 ) -> Result<RestoreStatus, TopicError> {
-    let gap = OffsetGap::checked(offset_gap, &core.image())?;
+    let gap = OffsetGap::checked(offset_gap)?;
     let Some(tier) = core.tiering.tier() else {
         let message = "remote.log.storage.system.enable is false at this node";
         return Err(TopicError::new(ErrorCode::InvalidRequest, message));
@@ -141,7 +141,10 @@ impl Restore {
                 // An old cluster that still runs may have tiered and dropped more until this moment.
                 // Packs that the plan lacks would be swept.
                 self.begin_step("listing the store again", 0);
-                self.update(|status| status.warnings.clear());
+                self.update(|status| {
+                    status.warnings.clear();
+                    status.marked_texts.clear();
+                });
                 plan = self.plan(names).await?;
                 self.check_routes(&plan)?;
             }
@@ -177,14 +180,17 @@ impl Restore {
         self.update(|status| status.done += 1);
     }
 
-    fn warn(&self, warning: String) {
+    fn warn(&self, warning: impl Into<TopicText>) {
+        let warning: TopicText = warning.into();
         tracing::warn!(%warning, "restore from the store is incomplete");
-        self.update(|status| match status.warnings.len() {
-            ..WARNINGS_MAX => status.warnings.push(warning),
-            WARNINGS_MAX => status
-                .warnings
-                .push("more warnings follow in the log".into()),
-            _ => {}
+        self.update(|status| {
+            let kept = match status.warnings.len() {
+                ..WARNINGS_MAX => warning,
+                WARNINGS_MAX => "more warnings follow in the log".into(),
+                _ => return,
+            };
+            status.warnings.push(kept.to_string());
+            status.marked_texts.push(kept);
         });
     }
 
@@ -194,7 +200,7 @@ impl Restore {
     }
 
     fn end(&self, result: Result<(), RestoreError>) {
-        let error = result.err().map(|error| error.to_string());
+        let error = result.err().map(|error| error.text());
         if let Some(error) = &error {
             tracing::warn!(%error, "restore from the store failed");
         }
@@ -202,7 +208,9 @@ impl Restore {
             status
                 .topics
                 .sort_by(|one, other| one.topic.cmp(&other.topic));
-            (status.step, status.error) = (None, error);
+            status.step = None;
+            status.error = error.as_ref().map(ToString::to_string);
+            status.marked_texts.extend(error);
         });
     }
 }

@@ -7,7 +7,7 @@ use mainstem_admin_types::{
 use mainstem_broker_core::{Caller, query::page::Paging};
 use mainstem_env::BoxFuture;
 
-use super::{SUSPECTS_PER_PAGE, inquiry::Inquiry, troubles, verdict::span};
+use super::{SUSPECTS_PER_PAGE, inquiry::Inquiry, verdict::span};
 use crate::{MqttAdmin, incidents::RECENT_MS};
 
 /// The number of pages after which the count of one state stops, and is only a lower bound.
@@ -49,18 +49,18 @@ impl MqttAdmin {
     /// cost does not depend on the number of sessions.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] below feature level 5.
+    /// Those of [`MqttAdmin::troubled`], whose pages the count may read.
     pub fn trouble_summary<'a>(
         &'a self,
         caller: &'a Caller,
     ) -> BoxFuture<'a, Result<TroubleSummary, Error>> {
         Box::pin(async move {
-            let mut inquiry = Inquiry::new(self)?;
+            let mut inquiry = Inquiry::new(self);
             let totals = inquiry.totals().await;
 
             let mut counts = Vec::new();
             let mut waves = Vec::new();
-            for &state in troubles(&self.0.core) {
+            for state in DeviceState::ALL_TROUBLES {
                 let CountedState { mut count, recent } =
                     self.count_state(&mut inquiry, caller, state).await?;
                 count.complete &=
@@ -74,9 +74,7 @@ impl MqttAdmin {
                         count.complete,
                     ));
                 }
-                if count.devices > 0 || DeviceState::TROUBLES.contains(&state) {
-                    counts.push(count);
-                }
+                counts.push(count);
             }
 
             let unreachable = inquiry.unreachable;
