@@ -37,12 +37,13 @@ impl KeptConnection {
         limits: Limits,
     ) -> Result<Response<Bytes>, HttpError> {
         let env = self.env.clone();
-        within(
-            &env,
-            limits.wait_max,
-            self.send_without_deadline(request, limits),
-        )
-        .await
+        let sent = self.send_without_deadline(request, limits);
+        let response = within(&env, limits.wait_max, sent).await;
+
+        // A task of reqwest returns the connection to the client. It must run before the next
+        // request, which would otherwise open a second connection.
+        tokio::task::yield_now().await;
+        response
     }
 
     async fn send_without_deadline(
