@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use mainstem_admin_types::{backup::MissingRange, topic_text::TopicText};
+use mainstem_admin_types::topic_text::TopicText;
 use mainstem_broker_core::{Core, ErrorCode, TopicError, tier::RouteConflict};
 use mainstem_log::PartitionError;
 use mainstem_metadata::{ApplyError, ProposeError};
@@ -206,7 +206,6 @@ impl BackupError {
             | Self::TooManyPacks(name)
             | Self::TopicNotInBackup(name)
             | Self::NeedsTierRestore(name)
-            | Self::CorruptRecords(MissingRange { topic: name, .. })
             | Self::InUse(ClusterUse::Topic(name) | ClusterUse::NameTaken(name)) => {
                 TopicText::about(name, self)
             }
