@@ -3,8 +3,10 @@
 use std::{collections::HashSet, process::ExitCode};
 
 use clap::Args;
-use mainstem_admin_api::attention::Kind;
-use mainstem_admin_types::health::{Health, Verdict};
+use mainstem_admin_types::{
+    attention::Kind,
+    health::{Health, Verdict},
+};
 use mainstem_process::escape;
 
 use crate::remote_command::{CommandError, client::Client, options::ConnectionOptions, output};
