@@ -15,7 +15,7 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_security::Resource;
 use mainstem_config::topic_keys;
-use mainstem_metadata::{ConfigLayers, FeatureLevel, Image, MIN_INSYNC_CONFIG, Topic, TopicOrigin};
+use mainstem_metadata::{FeatureLevel, Image, MIN_INSYNC_CONFIG, Topic, TopicOrigin};
 
 use super::{
     Operator,
