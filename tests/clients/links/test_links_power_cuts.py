@@ -168,6 +168,7 @@ def test_a_link_notices_the_power_cut_of_its_remote(broker, linked):
 @pytest.mark.long
 def test_a_remote_that_boots_before_its_last_records_misdates_none(broker, linked):
     box, line = linked("--in")
+    let_pass(6, "the box runs, so that it boots after the time that it has recorded, and without a step")
     line.cut(stay_down=True)
     box.read()
     box.cut_power(saved_s_ago=CHECKPOINT_S + 4)
