@@ -90,7 +90,7 @@ pub(super) struct Sighting {
     pub(super) clock: ClockReading,
 }
 
-/// What a contact has shown about the time since the last one.
+/// The result of comparing the two clocks at a contact.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Findings {
     /// The length of a pause of this machine.
@@ -195,8 +195,9 @@ impl ClockHistory {
         history
     }
 
-    /// Begins a run of the cluster, in a process that has started `uptime_ms` ago. If the history
-    /// `has_missed_runs`, they precede it. The caller then gives the ended runs their ends.
+    /// Begins a run of the cluster, in a process that has started `uptime_ms` ago. With
+    /// `has_missed_runs`, one period for the missed runs comes first. The caller then sets the end
+    /// offsets with [`Self::end_run_before`].
     pub(super) fn restart(&mut self, time: &Timeline, uptime_ms: i64, has_missed_runs: bool) {
         let steps = time.steps().as_slice();
         let mut started_ms = time.now_ms() - uptime_ms;
