@@ -2,10 +2,11 @@
 //! does no I/O.
 //!
 //! ```text
-//! CONNECT   mainstem-link  = 1                            the client declares itself a link
-//! CONNACK   mainstem-link  = 1                            the server announces this extension
-//! both      mainstem-clock = UPTIME STEADY WALL           the sender's clocks
-//! PUBLISH   mainstem-age   = AGE SENT HELD DOUBT EARLIER  the stamp, in either direction
+//! CONNECT   mainstem-link  = 1                             the client declares itself a link
+//! CONNACK   mainstem-link  = 1                             the server announces this extension
+//! CONNACK   mainstem-run   = NUMBER                        counts the starts of the server's cluster
+//! both      mainstem-clock = UPTIME STEADY WALL            the sender's clocks
+//! PUBLISH   mainstem-age   = AGE SENT HELD DOUBT RESTARTS  the stamp, in either direction
 //! ```
 //!
 //! All are user properties. A server announces itself only to a link, and messages are stamped only
@@ -25,7 +26,7 @@ mod transit;
 
 use std::{fmt, str, time::Duration};
 
-use mainstem_broker::{Message, MessageProperties, USER_PROPERTIES_MAX};
+use mainstem_broker::{Image, Message, MessageProperties, USER_PROPERTIES_MAX};
 use mainstem_env::Timeline;
 
 pub use self::{
@@ -47,6 +48,8 @@ pub const UNCERTAINTY_MS_MIN: i64 = 1000;
 const HANDSHAKE: &[u8] = b"mainstem-link";
 /// The user property with a [`ClockReading`].
 const CLOCK: &[u8] = b"mainstem-clock";
+/// The user property with the number of the server's run.
+const RUN: &[u8] = b"mainstem-run";
 /// The user property of a stamp.
 const STAMP: &[u8] = b"mainstem-age";
 
@@ -67,9 +70,9 @@ pub struct Stamp {
     /// The sender's uptime.
     pub sent_ms: i64,
     pub local_age: LocalAge,
-    /// Whether a server has stored the message before a restart, in which its clock may have lost
-    /// time. A link knows that time, and includes it in the age.
-    pub is_of_earlier_run: bool,
+    /// The number of a server's restarts since the message was stored, in which the server's clock
+    /// may have lost time. A link knows that time, includes it in the age, and sends 0.
+    pub restarts: u64,
 }
 
 /// The times that the receiver has derived from a [`Stamp`].
@@ -88,6 +91,26 @@ pub fn add_handshake(block: &mut PropertyWriter, clock: ClockReading) {
     // The names and the values are valid strings.
     let _ = block.user(HANDSHAKE, b"1");
     let _ = block.user(CLOCK, clock.to_string().as_bytes());
+}
+
+/// Adds the number of the server's run to a CONNACK. Each start of the whole cluster raises the
+/// incarnation of every broker, so the highest one serves as that number.
+pub(crate) fn add_run(block: &mut PropertyWriter, image: &Image) {
+    let run = image
+        .brokers
+        .values()
+        .filter(|broker| !broker.fenced)
+        .map(|broker| broker.incarnation.0)
+        .max()
+        .unwrap_or(0);
+    // The name and the value are valid strings.
+    let _ = block.user(RUN, run.to_string().as_bytes());
+}
+
+/// Returns the number of the run of a CONNACK's sender.
+pub fn run_of_handshake(block: &Properties) -> Option<u64> {
+    let (_, value) = block.user_properties().find(|(name, _)| *name == RUN)?;
+    str::from_utf8(value).ok()?.parse().ok()
 }
 
 /// Whether a CONNECT has a link's declaration, or a CONNACK the server's announcement.
@@ -200,24 +223,19 @@ impl Stamp {
             age_ms: message.origin_age_ms(&time),
             sent_ms: millis(uptime),
             local_age,
-            is_of_earlier_run: false,
+            restarts: 0,
         }
     }
 
     /// Returns the stamp for a message that a server sends now. A server has only its own clock.
-    pub fn by_clock(
-        message: &Message,
-        is_of_earlier_run: bool,
-        time: &Timeline,
-        uptime: Duration,
-    ) -> Self {
+    pub fn by_clock(message: &Message, restarts: u64, time: &Timeline, uptime: Duration) -> Self {
         let mut local_age = LocalAge::by_clock(message, time);
-        if is_of_earlier_run {
+        if restarts > 0 {
             local_age.uncertainty_ms = local_age.doubt_about_steps_ms(message, time, uptime);
         }
 
         Self {
-            is_of_earlier_run,
+            restarts,
             ..Self::new(message, local_age, uptime)
         }
     }
@@ -242,7 +260,7 @@ impl Stamp {
             age_ms: i64::try_from(age_ms).unwrap_or(i64::MAX),
             sent_ms,
             local_age,
-            is_of_earlier_run: optional() == Some(1),
+            restarts: words.next().and_then(|word| word.parse().ok()).unwrap_or(0),
         })
     }
 
@@ -255,11 +273,10 @@ impl Stamp {
 impl fmt::Display for Stamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let LocalAge { ms, uncertainty_ms } = self.local_age;
-        let earlier = u8::from(self.is_of_earlier_run);
         write!(
             f,
-            "{} {} {ms} {uncertainty_ms} {earlier}",
-            self.age_ms, self.sent_ms
+            "{} {} {ms} {uncertainty_ms} {}",
+            self.age_ms, self.sent_ms, self.restarts
         )
     }
 }
@@ -280,7 +297,7 @@ mod tests {
             ms: -3,
             uncertainty_ms: 4,
         },
-        is_of_earlier_run: true,
+        restarts: 1,
     };
 
     fn block(user: &[(&[u8], &str)]) -> Properties {

@@ -166,6 +166,22 @@ def test_a_link_notices_the_power_cut_of_its_remote(broker, linked):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("saved_s_ago", [0, 60])
+def test_a_run_of_the_remote_that_the_link_has_missed_is_uncertain(broker, linked, saved_s_ago):
+    box, line = linked("--in")
+    line.cut(stay_down=True)
+    box.read()
+    box.cut_power(saved_s_ago)
+    box.read()
+    box.cut_power(boots_right=True)
+    box.read()
+
+    line.heal()
+    # A boot far in the past is a step of the clock, which casts doubt on the earlier readings too.
+    box.check(broker, uncertain=[1], may_be_uncertain=[0, 2] if saved_s_ago else [])
+
+
+@pytest.mark.long
 def test_a_remote_that_boots_before_its_last_records_misdates_none(broker, linked):
     box, line = linked("--in")
     let_pass(6, "the box runs, so that it boots after the time that it has recorded, and without a step")

@@ -29,11 +29,12 @@ pub(super) struct ClockExchange<'a> {
 }
 
 impl<'a> ClockExchange<'a> {
-    /// Begins with the reading of a CONNACK that has just arrived, after a login of `trip`.
+    /// Begins with the reading and the run of a CONNACK that has just arrived, after a login of `trip`.
     pub(super) fn new(
         link: &'a Running,
         address: &'a str,
         remote: ClockReading,
+        run: Option<u64>,
         trip: Duration,
     ) -> Self {
         let uptime = link.remote.env.uptime();
@@ -44,6 +45,11 @@ impl<'a> ClockExchange<'a> {
             transit: TransitQueue::new(Some(remote), uptime),
             ask_at: uptime + ASK_INTERVAL,
         };
+
+        if let Some(run) = run {
+            link.observe_time();
+            link.times.note_run(run, remote);
+        }
         exchange.note_contact(remote, Some(trip));
         exchange
     }

@@ -73,6 +73,8 @@ pub(super) struct Session {
     pub(super) terms: Terms,
     /// The remote's clocks in its CONNACK. `None` unless the remote stamps its messages.
     pub(super) clock: Option<ClockReading>,
+    /// The number of a Mainstem remote's run.
+    pub(super) run: Option<u64>,
     /// The time that the login took.
     pub(super) took: Duration,
     /// The index of the session's host in the URL.
@@ -230,6 +232,7 @@ impl<'a> Login<'a> {
             frames,
             terms: terms(spec, &connack, has_echoes)?,
             clock: link::clock_of_handshake(&connack.properties),
+            run: link::run_of_handshake(&connack.properties),
             took: self.remote.env.now().saturating_sub(began_at),
             place,
         })

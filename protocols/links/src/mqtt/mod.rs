@@ -105,7 +105,7 @@ async fn serve(
     link.note_session_expiry(session.terms.session_expiry_s);
     let clocks = session
         .clock
-        .map(|clock| ClockExchange::new(link, address, clock, session.took));
+        .map(|clock| ClockExchange::new(link, address, clock, session.run, session.took));
     Box::pin(link.outbox.freshness.note_login(link.feeds.ends())).await;
 
     let (arrived, arrivals) = mpsc::channel(inbound::QUEUE_MAX);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! the running brokers, the past periods each with its last timestamp, the present period, the last
-//! known time, the last step, the last contact, and the remote's losses
+//! known time, the last step, the last contact, the remote's losses, and its missed runs
 //! ```
 
 use mainstem_broker_core::codec::{Reader, Writer};
@@ -12,6 +12,7 @@ use mainstem_mqtt::link::ClockReading;
 use super::{
     StoredTimes,
     history::{Cause, ClockHistory, Contact, Period, Sighting},
+    missed::{MissedRuns, Outage},
     remote::{Loss, RemoteLosses},
 };
 use crate::checkpoint::{read_members, read_offsets, write_members, write_offsets};
@@ -26,6 +27,7 @@ impl StoredTimes {
             writer.i64(loss.length_ms).i64(loss.doubt_ms);
             writer.i64(loss.at_ms).i64(loss.noticed_ms);
         }
+        write_missed_runs(writer, &self.missed_runs);
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Option<Self> {
@@ -44,8 +46,34 @@ impl StoredTimes {
             brokers,
             history,
             remote_losses: RemoteLosses(losses),
+            missed_runs: read_missed_runs(reader)?,
         })
     }
+}
+
+fn write_missed_runs(writer: &mut Writer, missed: &MissedRuns) {
+    writer.optional(missed.last_met, |writer, run| {
+        writer.varint(run);
+    });
+
+    writer.varint(missed.outages.len() as u64);
+    for outage in &missed.outages {
+        writer.varint(outage.first_run).varint(outage.last_run);
+        writer.i64(outage.from_ms).i64(outage.to_ms);
+    }
+}
+
+fn read_missed_runs(reader: &mut Reader<'_>) -> Option<MissedRuns> {
+    let last_met = reader.optional(Reader::varint)?;
+    let outages = reader.list(|reader| {
+        Some(Outage {
+            first_run: reader.varint()?,
+            last_run: reader.varint()?,
+            from_ms: reader.i64()?,
+            to_ms: reader.i64()?,
+        })
+    })?;
+    Some(MissedRuns { last_met, outages })
 }
 
 fn write_history(writer: &mut Writer, history: &ClockHistory) {
@@ -164,12 +192,17 @@ mod tests {
             at_ms: 6,
             noticed_ms: 7,
         };
+        let mut missed_runs = MissedRuns::default();
+        missed_runs.meet(1, clock, 0);
+        missed_runs.meet(3, clock, 9);
+
         let checkpoint = Checkpoint {
             copies: Some(RemoteCopies::default()),
             times: Some(StoredTimes {
                 brokers: vec![Member::new(BrokerId(1), Incarnation(2))],
                 history,
                 remote_losses: RemoteLosses(vec![loss]),
+                missed_runs,
             }),
             ..Checkpoint::default()
         };

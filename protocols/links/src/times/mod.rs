@@ -8,7 +8,8 @@
 //! ```text
 //!   history.rs  the time that this cluster's clock has lost, and the age of its records; pure
 //!   remote.rs   the time that the remote's clock has lost; pure
-//!   format.rs   both in the checkpoint
+//!   missed.rs   the remote's runs that the link has not met; pure
+//!   format.rs   all three in the checkpoint
 //! ```
 //!
 //! This file feeds them with the node's clock and metadata.
@@ -21,6 +22,7 @@
 
 mod format;
 mod history;
+mod missed;
 mod remote;
 
 use std::{
@@ -37,6 +39,7 @@ use parking_lot::Mutex;
 
 use self::{
     history::{ClockHistory, Place, Sighting},
+    missed::MissedRuns,
     remote::RemoteLosses,
 };
 use crate::{
@@ -53,6 +56,7 @@ pub(crate) struct StoredTimes {
     brokers: Vec<Member>,
     history: ClockHistory,
     remote_losses: RemoteLosses,
+    missed_runs: MissedRuns,
 }
 
 /// The clocks of one running MQTT link.
@@ -61,6 +65,7 @@ pub(crate) struct Times(Mutex<TimesState>);
 struct TimesState {
     history: ClockHistory,
     remote_losses: RemoteLosses,
+    missed_runs: MissedRuns,
     /// The offsets from which the history knows the run of each record. The link has sent or left
     /// out the earlier records. A partition that is not listed has no such records.
     tracked_from: BTreeMap<PartitionId, Offset>,
@@ -163,10 +168,11 @@ impl Times {
 
         let mut unsealed = BTreeSet::new();
         let mut before_missed_runs = None;
-        let (history, remote_losses) = match checkpoint.times.clone() {
+        let (history, remote_losses, missed_runs) = match checkpoint.times.clone() {
             None => (
                 ClockHistory::new(&time, latest_sealed_ms(&image, selection)),
                 RemoteLosses::default(),
+                MissedRuns::default(),
             ),
             Some(mut stored) => {
                 let running = running_brokers(&image);
@@ -180,13 +186,14 @@ impl Times {
                     unsealed.extend(tracked_from.keys());
                     before_missed_runs = has_missed_runs.then_some(stored.brokers);
                 }
-                (stored.history, stored.remote_losses)
+                (stored.history, stored.remote_losses, stored.missed_runs)
             }
         };
 
         Self(Mutex::new(TimesState {
             history,
             remote_losses,
+            missed_runs,
             tracked_from,
             untracked,
             unsealed,
@@ -228,6 +235,16 @@ impl Times {
 
         state.history.advance(&time, || feeds.ends());
         time
+    }
+
+    /// Notes the number of the remote's run in a CONNACK with `clock`. Call [`Times::observe`] first,
+    /// and [`Times::note_contact`] afterwards.
+    pub(crate) fn note_run(&self, run: u64, clock: ClockReading) {
+        let state = &mut *self.0.lock();
+        let elapsed_ms = state.history.since_contact().map_or(0, |(before, own_ms)| {
+            own_ms.max(clock.steady_ms - before.clock.steady_ms)
+        });
+        state.missed_runs.meet(run, clock, elapsed_ms);
     }
 
     /// Compares the clocks with a reading that has just arrived from the remote at `address`. The
@@ -283,7 +300,21 @@ impl Times {
     /// Adds the time that the remote's clock has lost to the stamp of an inbound message. `remote` is
     /// any reading of the same connection.
     pub(crate) fn corrected(&self, stamp: Stamp, remote: ClockReading) -> Stamp {
-        self.0.lock().remote_losses.corrected(stamp, remote)
+        let state = self.0.lock();
+        let mut corrected = state.remote_losses.corrected(stamp, remote);
+
+        // A message in the remote's future is dated as if it were stored now.
+        let stored_ms = stamp.stored_ms().min(stamp.sent_ms);
+        let older_ms = corrected.age_ms - stamp.age_ms;
+        let dated_ms = remote
+            .started_ms()
+            .saturating_add(stored_ms)
+            .saturating_sub(older_ms);
+
+        let doubt_ms = state.missed_runs.doubt_ms(stamp, dated_ms);
+        let uncertainty_ms = &mut corrected.local_age.uncertainty_ms;
+        *uncertainty_ms = uncertainty_ms.saturating_add(doubt_ms);
+        corrected
     }
 
     /// Returns the state for a checkpoint, which has the positions but no times yet.
@@ -298,6 +329,7 @@ impl Times {
             brokers: running_brokers(image),
             history,
             remote_losses: state.remote_losses.clone(),
+            missed_runs: state.missed_runs.clone(),
         }
     }
 }

@@ -107,7 +107,7 @@ impl RemoteLosses {
             // The run before the loss cannot have reached a later time than this.
             let reached_ms = loss.at_ms + loss.length_ms + loss.doubt_ms.min(OVERLAP_MS_MAX);
             let is_before =
-                stored_ms < loss.at_ms || (stamp.is_of_earlier_run && earliest_ms < reached_ms);
+                stored_ms < loss.at_ms || (stamp.restarts > 0 && earliest_ms < reached_ms);
 
             if is_before {
                 let older_ms = (loss.length_ms - future_ms).max(0);
@@ -147,7 +147,7 @@ mod tests {
                 ms,
                 uncertainty_ms: 0,
             },
-            is_of_earlier_run: earlier,
+            restarts: u64::from(earlier),
         };
         let stamp = losses.corrected(stamp, now);
         (stamp.age_ms / 1000, stamp.local_age.uncertainty_ms / 1000)

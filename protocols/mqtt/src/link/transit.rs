@@ -353,7 +353,7 @@ mod tests {
             age_ms,
             sent_ms,
             local_age,
-            is_of_earlier_run: false,
+            restarts: 0,
         };
         queue.push((), 0, Some(stamp), at(now_ms), now_ms);
     }

@@ -602,6 +602,7 @@ fn connack_properties(
     }
     if entered.link.is_some() {
         link::add_handshake(&mut block, ClockReading::now(&context.env));
+        link::add_run(&mut block, &context.broker.image());
     }
 
     if explicit {

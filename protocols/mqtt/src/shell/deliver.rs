@@ -69,8 +69,8 @@ pub(crate) fn write(
         own_properties = mount::own_properties(mount_point, message);
     }
     if let Some(image) = image_for_link {
-        let is_earlier = send.delivery.is_of_earlier_run(image);
-        let stamp = link::Stamp::by_clock(message, is_earlier, &env.timeline(), env.uptime());
+        let restarts = send.delivery.restarts_since_stored(image);
+        let stamp = link::Stamp::by_clock(message, restarts, &env.timeline(), env.uptime());
         let plain = own_properties.unwrap_or_else(|| convert::properties_down(&message.properties));
         own_properties = Some(link::stamped(&plain, stamp));
     }

@@ -95,19 +95,25 @@ impl Delivery {
         self.charge.as_ref()
     }
 
-    /// Whether the broker that stored the record has restarted since. Also true for a record that
-    /// is older than the partition's segments.
-    pub fn is_of_earlier_run(&self, image: &Image) -> bool {
+    /// Returns how often the broker that stored the record has restarted since. That is `u64::MAX` if
+    /// the broker is gone, or the record is older than the partition's segments.
+    pub fn restarts_since_stored(&self, image: &Image) -> u64 {
         let Some(partition) = image.partition(self.token.partition) else {
-            return false;
+            return 0;
         };
 
         let segments = &partition.segments;
         let found = segments.binary_search_by(|segment| segment.base.cmp(&self.token.offset));
         let place = found.map_or_else(|next| next.checked_sub(1), Some);
-        place
-            .and_then(|place| segments.get(place))
-            .is_none_or(|segment| !image.is_current(segment.leader_member()))
+        let Some(segment) = place.and_then(|place| segments.get(place)) else {
+            return u64::MAX;
+        };
+
+        image.member(segment.leader).map_or(u64::MAX, |now| {
+            now.incarnation
+                .0
+                .saturating_sub(segment.leader_incarnation.0)
+        })
     }
 }
 
