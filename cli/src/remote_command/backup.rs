@@ -283,14 +283,14 @@ impl BackupArguments {
         Store::ALL.into_iter().try_for_each(&mut copy)?;
 
         let mut catalog: Box<Catalog> = client.post("/api/v1/backup/catalog", &())?;
-        // An older node does not have the share store. The catalog is fetched again after the copy,
+        // The share store exists only once it is used. The catalog is fetched again after the copy,
         // because the store's offsets must not exceed the catalog's end offsets.
         if catalog.has(Store::Shares) {
             copy(Store::Shares)?;
             catalog = client.post("/api/v1/backup/catalog", &())?;
         }
 
-        // An older node lacks these two stores as well. The records depend on no offsets, and may
+        // The same holds for these two stores. The records depend on no offsets, and may
         // therefore be newer than the catalog.
         for store in [Store::Delayed, Store::SetAside] {
             if catalog.has(store) {

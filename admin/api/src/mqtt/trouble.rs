@@ -28,11 +28,11 @@ struct TroubledQuery {
 }
 
 fn trouble_named(name: &str) -> Result<DeviceState, Error> {
-    DeviceState::ALL_TROUBLES
+    DeviceState::TROUBLES
         .into_iter()
         .find(|state| state.name() == name)
         .ok_or_else(|| {
-            let names = DeviceState::ALL_TROUBLES.map(DeviceState::name).join(", ");
+            let names = DeviceState::TROUBLES.map(DeviceState::name).join(", ");
             Error::Invalid(format!("the state must be one of {names}"))
         })
 }

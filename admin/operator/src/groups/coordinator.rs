@@ -32,8 +32,7 @@ pub(crate) struct Snapshot {
     /// the lag, by topic.
     #[serde(default)]
     pub(crate) uncommitted: BTreeMap<String, usize>,
-    /// The time of the last commit in each topic. Empty from a coordinator of release 0.4.0.
-    #[serde(default)]
+    /// The time of the last commit in each topic.
     pub(super) last_commits_ms: BTreeMap<String, i64>,
     /// The earlier lag times from which the trend is measured. Empty if there are none.
     #[serde(default)]

@@ -201,18 +201,8 @@ pub struct AccessFailures {
 }
 
 impl DeviceState {
-    /// The states that count as trouble at feature level 5.
-    pub const TROUBLES: [Self; 6] = [
-        Self::Lost,
-        Self::Rejected,
-        Self::Flapping,
-        Self::SharedId,
-        Self::Withheld,
-        Self::Throttled,
-    ];
-
     /// The states that count as trouble.
-    pub const ALL_TROUBLES: [Self; 7] = [
+    pub const TROUBLES: [Self; 7] = [
         Self::Lost,
         Self::Rejected,
         Self::Flapping,

@@ -602,8 +602,7 @@ pub struct NodeUsage {
     pub version: String,
     /// The CPU use of this node's process over about the last minute, where 100 is one core.
     pub cpu_percent: f64,
-    /// The use of the node's budget of memory, by kind. Nodes before 0.6.0 report none.
-    #[serde(default)]
+    /// The use of the node's budget of memory, by kind.
     pub memory: Vec<MemoryUse>,
 }
 

@@ -38,8 +38,8 @@ pub struct SetSchema {
     pub register: bool,
     pub on_invalid: Option<OnInvalid>,
     pub frame: Option<bool>,
-    /// True to keep only the newest version. Older nodes reject the field, so false is not sent.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// True to keep only the newest version.
+    #[serde(default)]
     pub drop_older: bool,
 }
 
@@ -84,8 +84,7 @@ pub struct SchemaInfo {
     pub dead_letter_topic: Option<String>,
     /// The versions, newest first.
     pub versions: Vec<SchemaVersion>,
-    /// The former ids of each version that has some, by the version's number. They are not in
-    /// `versions`, where a command line of 0.5.0 rejects an unknown field.
+    /// The former ids of each version that has some, by the version's number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub former_ids: BTreeMap<u32, Vec<u32>>,
     /// The effects of a change that the caller may not expect.

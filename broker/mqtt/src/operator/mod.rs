@@ -198,13 +198,10 @@ impl MqttAdmin {
         Box::pin(async move {
             let range = paging.range()?;
             let limit = range.limit;
-            let online = of.online;
             let search = of.search.clone();
             let answers = self.ask_all(Request::Sessions(of, range)).await;
             let mut page = page::merge(answers.of(Answer::into_sessions), limit);
-            // A node of release 0.2.0 does not select by state.
-            page.items
-                .retain(|session| online.is_none_or(|online| online == session.online));
+            // A node of release 0.7.0 does not search.
             page.items
                 .retain(|session| search.finds(&session.client_id));
             let sight = self.sight(caller);

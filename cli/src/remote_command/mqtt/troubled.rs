@@ -24,7 +24,7 @@ const CLIENT_ID_WIDTH: usize = 16;
 #[derive(Debug, Args)]
 pub(crate) struct TroubledArguments {
     /// Only the devices in this state.
-    #[arg(long, value_parser = DeviceState::ALL_TROUBLES.map(DeviceState::name))]
+    #[arg(long, value_parser = DeviceState::TROUBLES.map(DeviceState::name))]
     state: Option<String>,
     /// Instead, list the connected devices that have not published for this long, such as 15m.
     #[arg(long, value_name = "DURATION", value_parser = units::positive_seconds, conflicts_with = "state")]

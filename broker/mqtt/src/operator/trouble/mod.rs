@@ -183,7 +183,7 @@ impl MqttAdmin {
     ) -> Result<Page<TroubledDevice>, Error> {
         let mut range = paging.range()?;
         range.limit = SUSPECTS_PER_PAGE;
-        let mut states = DeviceState::ALL_TROUBLES.to_vec();
+        let mut states = DeviceState::TROUBLES.to_vec();
         states.retain(|state| of.state.is_none_or(|wanted| wanted == *state));
 
         let request = TroubleRequest::Suspects {
@@ -236,7 +236,7 @@ impl MqttAdmin {
         let verdicts = found.into_iter().map(|mut evidence| {
             hide_filters(&sight, &mut evidence);
             let verdict = verdict::decide(&evidence, now_ms);
-            DeviceState::ALL_TROUBLES
+            DeviceState::TROUBLES
                 .contains(&verdict.state)
                 .then_some(verdict)
         });

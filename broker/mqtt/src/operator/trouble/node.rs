@@ -176,7 +176,7 @@ fn totals(admin: &SessionAdmin) -> NodeTotals {
     let now_ms = admin.core.env.wall_ms();
     let failed_logins = incidents.failed_logins.lock().count(now_ms);
     let takeovers = incidents.takeovers.lock().count(now_ms);
-    let states = DeviceState::ALL_TROUBLES.into_iter();
+    let states = DeviceState::TROUBLES.into_iter();
     let noted = admin.core.env.uptime().saturating_sub(incidents.began_at);
     NodeTotals {
         online: admin.sessions.online.len(),

@@ -60,7 +60,7 @@ impl MqttAdmin {
 
             let mut counts = Vec::new();
             let mut waves = Vec::new();
-            for state in DeviceState::ALL_TROUBLES {
+            for state in DeviceState::TROUBLES {
                 let CountedState { mut count, recent } =
                     self.count_state(&mut inquiry, caller, state).await?;
                 count.complete &=
