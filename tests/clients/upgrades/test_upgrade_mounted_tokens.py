@@ -18,11 +18,12 @@ from upgrades.test_upgrade import released  # noqa: F401
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 
-def test_a_token_waits_for_a_broker_that_was_passed_over(tmp_path, released):  # noqa: F811
+@pytest.mark.parametrize("mounted", [0, 2], ids=["at_a_running_broker", "at_that_broker"])
+def test_a_token_waits_for_a_broker_that_was_passed_over(tmp_path, released, mounted):  # noqa: F811
     issuer = Issuer(tmp_path / "issuer")
     cluster = SecuredCluster(tmp_path / "cluster", 3, settings_of(issuer))
     first, second, third = cluster.members
-    first.settings[MOUNT_POINT] = "fleet/%u/"
+    cluster.members[mounted].settings[MOUNT_POINT] = "fleet/%u/"
     for node in cluster.members:
         run_held(node, released, 6)
 

@@ -135,10 +135,9 @@ fn is_joining(image: &Image, node: &Broker) -> bool {
 
 /// Whether a node that is down, and of which nothing is known, may count as having no mount point in
 /// a cluster where no other node has one. Every node that has served clients has a record, unless it
-/// has been down since the feature level was below 7.
-fn may_be_presumed_plain(image: &Image, node: &Broker) -> bool {
-    let needs_record = !node.lost && !is_joining(image, node);
-    node.fenced && !needs_record
+/// has been down since the feature level was below 7. Such a broker may be in its first incarnation.
+fn may_be_presumed_plain(node: &Broker) -> bool {
+    node.fenced && (node.lost || node.roles.gateway)
 }
 
 async fn call(peers: Peers, node: BrokerId, request: Bytes) -> Result<Bytes, CallError> {
@@ -228,7 +227,7 @@ impl MountPoints {
         }
 
         if templates.is_empty() && !has_others {
-            unknown.retain(|node| !may_be_presumed_plain(&image, node));
+            unknown.retain(|node| !may_be_presumed_plain(node));
         }
 
         let config = &here.config.mqtt;
