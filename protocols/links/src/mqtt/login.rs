@@ -329,10 +329,15 @@ pub(super) fn terms(
         _ => connack.reason,
     };
     if reason.is_error() {
-        let text = plain!(
+        let mut text = plain!(
             "the remote rejected the login: {}",
-            explain(reason, granted)
+            explain(reason, &Properties::EMPTY)
         );
+        // The remote's own words may name any topic.
+        if let Some(words) = granted.text(PropertyId::ReasonString) {
+            text.push(format!(": {words}"));
+        }
+
         return Err(match reason.0 {
             0x84..=0x87 | 0x8A | 0x8C => Failure::blocked(text),
             _ => Failure::retry(text),
