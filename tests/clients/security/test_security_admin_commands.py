@@ -43,7 +43,7 @@ def test_user_is_added_changed_and_removed(secured):
     assert changed.stdout == "changed user ann\n"
     assert [mqtt_login(secured, "ann", one) for one in ("pässword", generated)] == [0, BAD_PASSWORD]
     assert users(secured)["ann"]["roles"] == ["a", "b"]
-    assert "no password" in secured.cli("user", "passwd", "ann", "--password-stdin", code=FAILED).stderr
+    assert "line is empty" in secured.cli("user", "passwd", "ann", "--password-stdin", code=FAILED).stderr
     renewed = shown(secured, "user", "passwd", "ann", "--role", "c")["password"]
     assert mqtt_login(secured, "ann", renewed) == 0 and users(secured)["ann"]["roles"] == ["c"]
     secured.cli("user", "passwd", "ann", "--password-stdin", "--no-roles", stdin=renewed)
