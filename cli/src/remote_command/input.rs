@@ -9,7 +9,7 @@ use std::{
 };
 
 use mainstem_broker::STORED_PACKET_BYTES_MAX;
-use mainstem_config::{PASSWORD_BYTES_MAX, password_of_file};
+use mainstem_config::{PASSWORD_BYTES_MAX, decode_text, password_of_file};
 use mainstem_process::escape;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
@@ -70,8 +70,9 @@ fn hidden_line(terminal: &File, prompt: &str) -> io::Result<Vec<u8>> {
 
 /// Reads the certificates of a PEM file. Fails if there is none.
 pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, CommandError> {
-    let pem = read(path, PEM_BYTES_MAX)?;
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    let bytes = read(path, PEM_BYTES_MAX)?;
+    let pem = decode_text(&bytes).map_err(|error| CommandError::file(path, error))?;
+    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     // The parser's errors are dropped, because they quote the file, which may hold a key.
     let all = all.ok().filter(|all| !all.is_empty());
     all.ok_or_else(|| CommandError::file(path, "expected certificates in PEM format"))

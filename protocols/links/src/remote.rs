@@ -11,7 +11,7 @@ use std::{
 };
 
 use mainstem_broker::LinkNode;
-use mainstem_config::password_of_file;
+use mainstem_config::{decode_text, password_of_file};
 use mainstem_env::{Env, Stream};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -176,10 +176,18 @@ impl Remote {
             .map_err(|error| Failure::blocked(plain!("failed to read {name}: {error}")))
     }
 
+    /// Reads a text file of the secrets directory.
+    async fn secret_text(&self, file: &str) -> Result<String, Failure> {
+        let bytes = self.secret(file).await?;
+        let text =
+            decode_text(&bytes).map_err(|error| Failure::blocked(plain!("{file}: {error}")))?;
+        Ok(text.into_owned())
+    }
+
     /// Reads the certificates of a PEM file. No error quotes the file's content.
     async fn certificates(&self, file: &str) -> Result<Vec<CertificateDer<'static>>, Failure> {
-        let pem = self.secret(file).await?;
-        let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+        let pem = self.secret_text(file).await?;
+        let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
         let all = all.ok().filter(|all| !all.is_empty());
         all.ok_or_else(|| Failure::blocked(plain!("{file} holds no certificate in PEM")))
     }
@@ -191,7 +199,8 @@ impl Remote {
         };
 
         let chain = self.certificates(cert).await?;
-        let der = PrivateKeyDer::from_pem_slice(&self.secret(key).await?).map_err(|_| {
+        let pem = self.secret_text(key).await?;
+        let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| {
             Failure::blocked(plain!("{key} holds no unencrypted private key in PEM"))
         })?;
         Ok(Some((chain, der)))

@@ -298,6 +298,15 @@ def test_other_users_log_in_and_need_rights(secured, tmp_path):
         assert (done.returncode, done.stdout) == (FAILED, "") and "super user" in done.stderr
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_ca_file_may_have_a_byte_order_mark(secured, tmp_path, encoding):
+    marked = tmp_path / "marked.pem"
+    marked.write_text(secured.ca.read_text(), encoding=encoding)
+    options = as_user(secured, tmp_path, ADMIN, secured.admin_password)
+    options[options.index("--ca") + 1] = marked
+    assert run("user", "list", *options).returncode == 0
+
+
 def test_wrong_connection_options_are_explained(secured, tmp_path):
     address = secured.listener("admin")
     wrong = as_user(secured, tmp_path, ADMIN, "not-the-password")

@@ -52,8 +52,9 @@ impl Authority {
                 "not the key of a CA that `mainstem init` has put into ca.pem",
             )
         };
-        let text = input::read(&path, BYTES_MAX)?;
-        let key = KeyPair::from_pem(&String::from_utf8_lossy(&text)).map_err(|_| foreign())?;
+        let bytes = input::read(&path, BYTES_MAX)?;
+        let text = mainstem_config::decode_text(&bytes).map_err(|_| foreign())?;
+        let key = KeyPair::from_pem(&text).map_err(|_| foreign())?;
 
         for certificate in certificates(config_file)? {
             let parsed = parse(&certificate)?;
