@@ -1,7 +1,7 @@
 //! Replication, which gives each segment several copies, and ends a segment when its leader cannot.
 //!
-//! [`machine`] holds the state machines of the seal protocol, rule by rule (`R1` to `R38`, with the
-//! invariants `I-SEAL-1` to `I-SEAL-11`): a segment's leader, a replica, the controller's driver of
+//! [`machine`] holds the state machines of the seal protocol, rule by rule (`R1` to `R53`, with the
+//! invariants `I-SEAL-1` to `I-SEAL-12`): a segment's leader, a replica, the controller's driver of
 //! an unplanned seal, broker liveness, and placement. The machines do no I/O. Each takes inputs and
 //! `now`, and returns effects.
 //!
