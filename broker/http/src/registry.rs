@@ -410,7 +410,7 @@ impl Registry {
         Ok(within(&self.env, REQUEST_LIMITS.wait_max, response).await?)
     }
 
-    /// Reads `USER:PASSWORD`, and returns it in base64. Blanks around it are not part of it.
+    /// Returns the file's `USER:PASSWORD` in base64, without surrounding blanks.
     async fn login(&self, path: &Path) -> Result<String, RegistryError> {
         let file = pool::read(&self.env, path)
             .await

@@ -50,8 +50,8 @@ pub struct IncarnationFile {
     path: PathBuf,
     boot_id: Option<String>,
     /// The boot id and the mount of the directory, which together name one page cache. A failed
-    /// volume cannot record its own failure, and loses its page cache without a reboot when it is
-    /// mounted again.
+    /// volume cannot record the failure, and a second mount drops the page cache without a
+    /// reboot.
     boot_and_mount: Option<String>,
     /// The file's content. The lock is held during a write, so that the file is never older than
     /// this value.

@@ -20,7 +20,7 @@ pub(super) struct RoutesCall {
     pub(super) operation: Option<RoutesOperation>,
 }
 
-/// What a node does once it has applied the metadata.
+/// The step of a route change that a node takes after applying the metadata.
 #[derive(Clone, Copy)]
 pub(super) enum RoutesOperation {
     /// Waits for the publishes that the node is forwarding.

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Kinds 4 and 9 are left by a cluster of feature level 1, in which each node ran a group for its own
-//! members. The coordinator merges them into its checkpoint, and deletes them.
+//! members. The coordinator merges those records into the checkpoint, and then deletes them.
 
 use std::collections::BTreeMap;
 
