@@ -163,6 +163,35 @@ def test_a_publish_in_flight_stays_and_a_lost_answer_is_called_unknown(console, 
     assert not held and values(Api(broker).records(filter="valves/1")) == [b"open"]
 
 
+# After each change of the page, and before it is painted, this notes whether a change is in flight and whether the
+# browser would ask before the tab closes.
+WATCH_LEAVING = """() => {
+  window.seen = new Set();
+  new MutationObserver(() => {
+    const isBusy = !!document.querySelector("dialog .cancel:disabled");
+    const asks = !dispatchEvent(new Event("beforeunload", { cancelable: true }));
+    seen.add(`${isBusy ? "busy" : "idle"} and ${asks ? "asks" : "leaves"}`);
+  }).observe(document.body, { subtree: true, childList: true, attributes: true });
+}"""
+
+
+def test_the_browser_asks_before_the_tab_closes_exactly_while_a_change_is_in_flight(console):
+    console.open("/messages", filter="valves/2")
+    held = hold(console, "/mqtt/publish")
+    console.press("Publish")
+    console.page.evaluate(WATCH_LEAVING)
+
+    console.expected.add("ERR_CONNECTION_RESET")
+    console.submit("Publish", {"Payload": "open"})
+    wait_held(console, held).abort("connectionreset")
+    expect_warning(console, "The message may have been sent")
+
+    console.submit("Send again")
+    wait_held(console, held).continue_()
+    expect(console.dialog).to_have_count(0)
+    assert console.page.evaluate("[...seen].sort()") == ["busy and asks", "idle and leaves"]
+
+
 def test_a_filter_with_a_stray_blank_or_comma_gets_a_question(console, broker):
     console.open("/routes")
     console.press("Add route")

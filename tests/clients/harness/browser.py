@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from playwright.sync_api import Browser, ConsoleMessage, Locator, Request, expect, sync_playwright
+from playwright.sync_api import Browser, ConsoleMessage, Dialog, Locator, Request, expect, sync_playwright
 
 from .broker import Broker
 from .secured import SecuredNode
@@ -58,13 +58,18 @@ class Console:
         self.page.on("console", self._on_message)
         self.page.on("request", self._on_request)
         self.page.on("pageerror", lambda error: self.faults.append(f"uncaught: {error}"))
-        self.page.on("dialog", lambda dialog: self.faults.append(f"a script has run: {dialog.message}"))
+        self.page.on("dialog", self._on_dialog)
         self.main, self.dialog = self.page.get_by_role("main"), self.page.get_by_role("dialog")
 
     def _on_message(self, message: ConsoleMessage) -> None:
         is_expected = message.text.startswith("Failed to load") and any(it in message.text for it in self.expected)
         if message.type in ("error", "warning") and not is_expected:
             self.faults.append(f"{message.text} at {message.location['url'][:200]}")
+
+    def _on_dialog(self, dialog: Dialog) -> None:
+        self.faults.append(f"the browser shows a dialog of the type {dialog.type}: {dialog.message}")
+        # An open dialog would block the page until the test's time limit.
+        dialog.dismiss()
 
     def _on_request(self, request: Request) -> None:
         if not request.url.removeprefix("blob:").startswith(f"{self.origin}/"):
