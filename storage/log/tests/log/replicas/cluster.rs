@@ -475,6 +475,13 @@ impl Cluster {
             self.end_of(at) >= synced,
             "replica {at} lost what was synced"
         );
+
+        // A new segment does not save an empty producer state, so a replica without any record
+        // cannot tell that state from none. It fetches the state again.
+        if self.replicas[at].partition.needs_producer_state() {
+            assert_eq!(self.end_of(at), self.replicas[at].first);
+            self.bring_memory(at).await;
+        }
         self.check(at).await;
     }
 
