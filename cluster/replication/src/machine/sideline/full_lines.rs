@@ -69,6 +69,11 @@ impl FullLines {
         self.rates.insert(from, (rates, now));
     }
 
+    /// Forgets the delays on the lines of `broker`.
+    pub(super) fn forget(&mut self, broker: BrokerId) {
+        self.lines.retain(|line, _| !line.contains(&broker));
+    }
+
     /// Takes the latest reports, and returns the lines that count as cuts.
     pub(super) fn sample<'a>(
         &mut self,

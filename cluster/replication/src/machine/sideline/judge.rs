@@ -107,7 +107,7 @@ impl Judge {
         quorum: &Quorum<'_>,
         now: Duration,
     ) -> Vec<Change> {
-        self.nodes.retain(|member, _| image.is_current(*member));
+        self.forget_ended_runs(image);
 
         for node in self.nodes.values_mut() {
             node.report.take_if(|(_, at)| now >= *at + self.patience);
@@ -158,6 +158,19 @@ impl Judge {
         });
         news.filter_map(|(id, reason)| Some((image.member(id)?, Some(reason))))
             .collect()
+    }
+
+    /// Forgets the incarnations that are not current, and the delays on their lines. Each start
+    /// delays some probes, so quick restarts would add up to a full line.
+    fn forget_ended_runs(&mut self, image: &Image) {
+        let is_over = |member: &Member, _: &mut Observed| !image.is_current(*member);
+        for (member, node) in self.nodes.extract_if(.., is_over) {
+            // A late message of an ended run says nothing about the lines of the next one.
+            let was_judged = node.quarantine.is_some();
+            if was_judged {
+                self.full_lines.forget(member.broker);
+            }
+        }
     }
 
     /// Updates the cuts between running nodes that need each other. A cut must last before it

@@ -95,16 +95,17 @@ impl Cluster {
                 resume: None,
             }
         } else {
+            let running = self.image.member(BrokerId(id));
             Command::RegisterBroker {
                 broker: BrokerId(id),
                 directory_id,
-                expected: None,
+                expected: running.map(|member| member.incarnation),
                 listeners: BTreeMap::new(),
                 peer: None,
                 roles: Roles::default(),
                 intact: None,
                 directory_life: None,
-                request: directory_id,
+                request: Uuid::from_u128(self.image.version.into()),
             }
         });
         let member = self.image.member(BrokerId(id)).expect("registered");
@@ -473,6 +474,25 @@ fn a_node_that_stops_and_returns_is_not_sidelined() {
         cluster.stopped.clear();
         cluster.run(20);
         assert_eq!(cluster.changes, 0, "after {seconds} s");
+    }
+}
+
+#[test]
+fn symptoms_before_a_restart_do_not_count_against_the_next_run() {
+    let mut delayed = Cluster::new(3, 0);
+    delayed.full = vec![(2, 1), (2, 3)];
+    let mut cut = Cluster::new(3, 0);
+    cut.cuts = vec![(2, 3)];
+
+    for mut cluster in [delayed, cut] {
+        for _ in 0..8 {
+            cluster.run(4);
+            cluster.register(2, false);
+        }
+        assert_eq!(cluster.changes, 0, "{:?}", cluster.cuts);
+
+        cluster.run(15);
+        assert_eq!(cluster.sidelined().len(), 1, "{:?}", cluster.cuts);
     }
 }
 
