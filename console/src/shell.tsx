@@ -178,7 +178,7 @@ export function Shell({ isSecured }: { isSecured: boolean }) {
     focusHeading();
     scrollTo(0, 0);
   }, [identity, title]);
-  useEffect(() => setMenuOpen(false), [at]);
+  useLayoutEffect(() => setMenuOpen(false), [at]);
   return (
     <div class="shell">
       <button type="button" class="skip" onClick={focusHeading}>

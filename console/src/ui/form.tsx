@@ -1,5 +1,5 @@
 import type { ComponentChildren, TargetedEvent } from "preact";
-import { useEffect, useId, useRef, useState } from "preact/hooks";
+import { useEffect, useId, useLayoutEffect, useRef, useState } from "preact/hooks";
 
 import { ApiError } from "../api/client";
 import { asError } from "../api/hooks";
@@ -223,7 +223,7 @@ export function Search(props: { label: string; name?: string; placeholder?: stri
   const wanted = useParameter(name) ?? "";
   const [text, setText] = useState(wanted);
   const sent = useRef(wanted);
-  useEffect(() => {
+  useLayoutEffect(() => {
     if (wanted !== sent.current) setText((sent.current = wanted));
   }, [wanted]);
   useEffect(() => {

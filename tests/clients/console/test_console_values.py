@@ -19,6 +19,7 @@ from harness.command_line import CommandLine
 from harness.mqtt_operator import LIMIT_S
 from harness.secured import ADMIN
 from harness.secured_cluster import KafkaLogin
+from harness.wait import until
 
 SETTINGS = {"num.partitions": "1"}
 # The two-byte integer 2050, which is also valid Protobuf.
@@ -223,6 +224,16 @@ RECORD_TICKS = """
 """
 
 
+def wait_for_ticks(console, low, high):
+    """Returns the axis's ticks once two of them lie in the range. A plot is drawn a frame after its table."""
+
+    def drawn():
+        return [json.loads(tick.replace(",", "")) for tick in console.page.evaluate("window.ticks ?? []")]
+
+    until(lambda: sum(low <= tick <= high for tick in drawn()) >= 2, lambda: f"{low} to {high} in {drawn()}", LIMIT_S)
+    return drawn()
+
+
 def test_a_plot_keeps_every_digit(console, cli, broker):
     ranges = {
         "counter": (123_456_700, 123_456_745),
@@ -240,9 +251,9 @@ def test_a_plot_keeps_every_digit(console, cli, broker):
         console.open("/messages", view="plot", topic="meter", field=field)
         expect(cell(console.rows("Lines"), "Min")).to_have_text(f"{low:,}")
         expect(cell(console.rows("Lines"), "Max")).to_have_text(f"{high:,}")
+        ticks = wait_for_ticks(console, low, high)
+        assert len(set(ticks)) == len(ticks), (field, ticks)
         assert console.overflow() == 0, field
-        ticks = [json.loads(tick.replace(",", "")) for tick in console.page.evaluate("window.ticks")]
-        assert len(set(ticks)) == len(ticks) and sum(low <= tick <= high for tick in ticks) >= 2, (field, ticks)
 
         printed = cli.run("topic", "plot", "meter", "--field", field, "--csv").stdout
         for file in (saved(console, "Save as CSV", console.main), printed):
