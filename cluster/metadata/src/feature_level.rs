@@ -48,8 +48,10 @@ impl FeatureLevel {
     pub const V7: Self = Self(7);
     /// Release 0.8.0: metadata format 10 and the rest of that list.
     pub const V8: Self = Self(8);
+    /// Release 0.9.0: metadata format 11 and the rest of that list.
+    pub const V9: Self = Self(9);
     /// The highest level that this build supports.
-    pub const LATEST: Self = Self::V8;
+    pub const LATEST: Self = Self::V9;
     /// The lowest level at which this build serves, which is that of the last release.
     pub const FLOOR: Self = Self::V7;
 

@@ -12,6 +12,6 @@ LAST_RELEASE = RELEASES[-1]
 # The lowest feature level at which this build serves.
 FLOOR_LEVEL = 7
 # The highest feature level that this build supports.
-LATEST_LEVEL = 8
+LATEST_LEVEL = 9
 # Bounds every wait. Only a failing test waits this long, so it allows for a very busy machine.
 LIMIT_S = 60.0
