@@ -1,7 +1,7 @@
 //! How packets travel between hosts.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -37,6 +37,8 @@ struct Link {
     cuts: u32,
     holds: u32,
     held: VecDeque<Event>,
+    /// The receiver's ports to which no packet passes.
+    closed_ports: BTreeSet<u16>,
     mtu_bytes: Option<usize>,
     bytes_per_second: Option<u32>,
     /// The time at which a thin line has transmitted everything that is queued.
@@ -84,6 +86,14 @@ impl Links {
         link.cuts = link.cuts.saturating_sub(1);
     }
 
+    pub(super) fn close_port(&mut self, from: HostId, to: HostId, port: u16) {
+        self.link(from, to).closed_ports.insert(port);
+    }
+
+    pub(super) fn open_port(&mut self, from: HostId, to: HostId, port: u16) {
+        self.link(from, to).closed_ports.remove(&port);
+    }
+
     pub(super) fn isolate(&mut self, host: HostId) {
         *self.isolated.entry(host).or_default() += 1;
     }
@@ -121,14 +131,15 @@ impl Links {
         self.link(from, to).held.push_back(event);
     }
 
-    /// What becomes of a packet that arrives now.
-    pub(super) fn path(&self, from: HostId, to: HostId, dice: &mut Dice) -> Path {
+    /// What becomes of a packet that arrives at `port` now.
+    pub(super) fn path(&self, from: HostId, to: HostId, port: u16, dice: &mut Dice) -> Path {
         if from == to {
             return Path::Open;
         }
         let is_isolated = |host| self.isolated.get(host).is_some_and(|times| *times > 0);
         let link = self.links.get(&(from, to));
-        if is_isolated(&from) || is_isolated(&to) || link.is_some_and(|link| link.cuts > 0) {
+        let is_cut = link.is_some_and(|link| link.cuts > 0 || link.closed_ports.contains(&port));
+        if is_isolated(&from) || is_isolated(&to) || is_cut {
             Path::Lost
         } else if link.is_some_and(|link| link.holds > 0) {
             Path::Held

@@ -187,6 +187,23 @@ impl SimNet {
         });
     }
 
+    /// Drops the packets from one host to one port of another until [`open_port`](Self::open_port),
+    /// as a firewall does. The connections that `to` opens itself still work.
+    pub fn close_port(&self, from: HostId, to: HostId, port: u16) {
+        self.with(|state| {
+            state.note(format_args!("close {} -> {}:{port}", from.0, to.0));
+            state.links.close_port(from, to, port);
+        });
+    }
+
+    /// Undoes [`close_port`](Self::close_port).
+    pub fn open_port(&self, from: HostId, to: HostId, port: u16) {
+        self.with(|state| {
+            state.note(format_args!("open {} -> {}:{port}", from.0, to.0));
+            state.links.open_port(from, to, port);
+        });
+    }
+
     /// Drops all packets to and from a host until [`rejoin`](Self::rejoin).
     pub fn isolate(&self, host: HostId) {
         self.with(|state| {

@@ -79,7 +79,7 @@ impl State {
             return;
         };
         let (from, to, address) = (socket.host, socket.remote_host, socket.remote);
-        match (self.path(from, to), to) {
+        match (self.path(from, to, address.port()), to) {
             (Path::Held, Some(to)) => self.links.keep(from, to, Event::Syn(client)),
             (Path::Open, Some(to)) => {
                 let server = match self.listener_at(to, address) {
@@ -114,15 +114,15 @@ impl State {
 
     fn answer(&mut self, client: SocketId, server: Option<SocketId>) {
         let asking = self.sockets.get(&client);
-        let Some((to, from)) = asking.and_then(|socket| Some((socket.host, socket.remote_host?)))
-        else {
+        let ends = asking.and_then(|socket| Some((socket.remote_host?, socket.host, socket.local)));
+        let Some((from, to, address)) = ends else {
             // Nobody waits for it any more: a reset is the answer.
             if let Some(server) = server {
                 self.sockets.remove(&server);
             }
             return;
         };
-        match self.path(from, Some(to)) {
+        match self.path(from, Some(to), address.port()) {
             Path::Held => return self.links.keep(from, to, Event::Answer(client, server)),
             Path::Lost => {
                 if let Some(server) = server {
@@ -155,8 +155,8 @@ impl State {
         let (Phase::Waiting(listener), Some(from)) = (socket.phase, socket.remote_host) else {
             return;
         };
-        let to = socket.host;
-        match self.path(from, Some(to)) {
+        let (to, port) = (socket.host, socket.local.port());
+        match self.path(from, Some(to), port) {
             Path::Held => self.links.keep(from, to, Event::Established(server)),
             Path::Lost => {
                 let tries = self.sockets.get_mut(&server).map_or(0, |socket| {
@@ -192,8 +192,8 @@ impl State {
             return;
         };
         let bytes = payload.len();
-        let (from, to) = (socket.host, socket.remote_host);
-        match (self.path(from, to), to) {
+        let (from, to, port) = (socket.host, socket.remote_host, socket.remote.port());
+        match (self.path(from, to, port), to) {
             (_, Some(to)) if self.links.exceeds_mtu(from, to, bytes) => self.retry(sender),
             (Path::Held, Some(to)) => {
                 self.keep_sending(sender);
@@ -298,8 +298,8 @@ impl State {
         let Some(socket) = self.sockets.get(&reader) else {
             return;
         };
-        let (from, to) = (socket.host, socket.remote_host);
-        match (self.path(from, to), to) {
+        let (from, to, port) = (socket.host, socket.remote_host, socket.remote.port());
+        match (self.path(from, to, port), to) {
             (Path::Held, Some(to)) => self.links.keep(from, to, Event::Ack(reader)),
             (Path::Open, _) => self.told(reader),
             _ => {
@@ -317,8 +317,8 @@ impl State {
         let Some(socket) = self.sockets.get(&id) else {
             return;
         };
-        let to = socket.host;
-        match self.path(from, Some(to)) {
+        let (to, port) = (socket.host, socket.local.port());
+        match self.path(from, Some(to), port) {
             Path::Held => self.links.keep(from, to, Event::Reset(id, from)),
             Path::Lost => self.send_next(id),
             Path::Open => {

@@ -157,11 +157,11 @@ impl State {
         self.ids_made
     }
 
-    /// What becomes of a packet from a host to another, or to none.
-    pub(super) fn path(&mut self, from: HostId, to: Option<HostId>) -> Path {
+    /// What becomes of a packet from a host to a port of another, or of none.
+    pub(super) fn path(&mut self, from: HostId, to: Option<HostId>, port: u16) -> Path {
         match to {
             Some(to) if self.powered.contains(&from) && self.powered.contains(&to) => {
-                self.links.path(from, to, &mut self.dice)
+                self.links.path(from, to, port, &mut self.dice)
             }
             _ => Path::Lost,
         }

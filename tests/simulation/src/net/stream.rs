@@ -39,7 +39,7 @@ pub(super) struct Socket {
     pub(super) host: HostId,
     /// `None` if no host has the address.
     pub(super) remote_host: Option<HostId>,
-    local: SocketAddr,
+    pub(super) local: SocketAddr,
     pub(super) remote: SocketAddr,
     pub(super) peer: Option<SocketId>,
     pub(super) phase: Phase,

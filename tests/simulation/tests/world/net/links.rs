@@ -32,6 +32,29 @@ fn cut_stalls_one_direction_and_healing_brings_all_in_order() {
 }
 
 #[test]
+fn closed_port_stalls_only_the_streams_to_that_port() {
+    run(1, |world| async move {
+        let mut closed = Pair::new(&world).await;
+        let other = super::listen(&closed.b.env, "0.0.0.0:0").await.unwrap();
+        let address = of_b(&*closed.listener);
+        world.net().close_port(A, B, address.port());
+
+        send(&mut closed.near, "one").await;
+        assert!(is_silent(&closed.b.env, &mut closed.far, ms(5_000)).await);
+        let env = &closed.a.env;
+        let connected = env.timeout(ms(5_000), env.net.connect(address)).await;
+        assert!(connected.is_err());
+
+        let (mut near, mut far) = stream(env, &*other).await;
+        send(&mut near, "another port").await;
+        expect(&mut far, "another port").await;
+
+        world.net().open_port(A, B, address.port());
+        expect(&mut closed.far, "one").await;
+    });
+}
+
+#[test]
 fn word_of_what_was_read_does_not_pass_a_cut() {
     run(1, |world| async move {
         let Pair {
