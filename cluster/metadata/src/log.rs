@@ -28,6 +28,9 @@ pub(crate) trait MetadataLog: Send + Sync {
     fn remove_node(&self, node: BrokerId) -> BoxFuture<'_, Result<(), ProposeError>>;
     /// Returns a watch on the quorum's leader.
     fn leadership(&self) -> watch::Receiver<Leadership>;
+    /// Gives the other voters time to elect one of themselves. Returns false if there are none,
+    /// or if this node has done so recently.
+    fn yield_leadership(&self) -> bool;
     /// The quorum as this node sees it.
     fn status(&self) -> QuorumStatus;
     /// The members that keep the feature level below the latest one.

@@ -420,6 +420,13 @@ impl Metadata {
         self.log.propose(command, Some(term))
     }
 
+    /// Pauses this leader's heartbeats and proposals for two seconds, so that another voter is
+    /// elected. If none is, this node goes on leading. Returns false, and does nothing, if this node
+    /// is the only voter or has yielded in the last 30 seconds.
+    pub fn yield_leadership(&self) -> bool {
+        self.log.yield_leadership()
+    }
+
     /// Waits until [`Self::image`] holds everything that any node had committed before the call,
     /// which makes the following read linearizable. Costs one round trip to a majority, and writes
     /// nothing to the log.

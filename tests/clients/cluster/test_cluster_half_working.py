@@ -30,6 +30,15 @@ def cut(cluster, one, other):
         cluster.network.heal_all()
 
 
+@contextmanager
+def closed_peer_port(cluster, node):
+    cluster.network.close_port(node, cluster.nodes[node].ports["cluster"])
+    try:
+        yield
+    finally:
+        cluster.network.heal_all()
+
+
 def slow_disk(cluster, node):
     return tampered(cluster.nodes[node], "fsync,fdatasync,pwrite64,pwritev,pwritev2", "delay_enter=500000")
 
@@ -69,6 +78,25 @@ def test_one_of_two_nodes_that_lose_each_other_is_sidelined(make_cluster, end_cl
     with ops.under_load(cluster) as drill:
         other, victim = sorted(set(cluster.nodes) - {cluster.controller()})
         endure(drill, cut(cluster, victim, other), victim, "cut", f"work is stuck between it and node {other}")
+    end_cluster(cluster)
+
+
+def test_the_other_nodes_serve_if_a_firewall_closes_the_controllers_port(make_cluster, end_cluster):
+    cluster = make_cluster("half-port", 3, isolated=True)
+    with ops.under_load(cluster) as drill:
+        victim = cluster.controller()
+        others = [node for number, node in cluster.nodes.items() if number != victim]
+        partitions = len(cluster.topic(EVENTS))
+        drill.wait_whole()
+
+        with closed_peer_port(cluster, victim):
+            until(lambda: not cluster.nodes[victim].ready(), "the former controller sends its clients away", LIMIT_S)
+            until(lambda: all(node.ready() for node in others), "the others are ready", LIMIT_S)
+            since = time.monotonic()
+            until(lambda: all(load.times[-1][0] > since for load in drill.mqtt), drill.describe, LIMIT_S)
+            until(lambda: len(drill.java.first_after(since)) == partitions, drill.describe, LIMIT_S)
+        assert "giving up the metadata leadership" in cluster.nodes[victim].log_path.read_text()
+        until(lambda: not Api(others[0]).get("/cluster/health")["reasons"], "the node returns", 2 * LIMIT_S, every_s=1)
     end_cluster(cluster)
 
 

@@ -153,6 +153,11 @@ class Network:
             self._filter(party, "-A", "INPUT", *drop)
             self.lossy.add(party)
 
+    def close_port(self, party, port):
+        """No packet arrives at that TCP port of `party`. The connections that it opens itself still work."""
+        self._filter(party, "-A", "INPUT", "-p", "tcp", "--dport", str(port), "-j", "DROP")
+        self.lossy.add(party)
+
     def _filter(self, party, *arguments):
         command = self.inside(party, ["iptables", "-w", *arguments])
         done = subprocess.run(command, capture_output=True, text=True, timeout=_LIMIT_S)

@@ -12,8 +12,8 @@
 //! The heartbeats begin as soon as the election is won, since the winner writes twice before it
 //! sends its first append.
 //!
-//! A leader that is sidelined also pauses its heartbeats and proposals, so that another voter is
-//! elected.
+//! A leader *yields* if it is sidelined, or if its controller asks for that: it pauses its heartbeats
+//! and proposals, so that another voter is elected.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,9 +53,9 @@ const APPEND_SILENCE_MAX: Duration = Duration::from_secs(6);
 const BEGINS_MAX: Duration = APPEND_SILENCE_MAX;
 /// The timeout of a heartbeat, which bounds the number of heartbeats in flight.
 const ANSWER_MAX: Duration = Duration::from_millis(LEASE_MS);
-/// The time that a sidelined voter gives the other voters to elect one of themselves.
+/// The time that a voter that yields gives the other voters to elect one of themselves.
 pub(super) const YIELD_FOR: Duration = Duration::from_secs(2);
-/// The interval at which a sidelined leader yields again, if no other voter was elected.
+/// The interval at which a leader yields again, if no other voter was elected.
 const YIELD_EVERY: Duration = Duration::from_secs(30);
 
 /// The times at which each member last answered a heartbeat.
@@ -74,8 +74,38 @@ struct HeartbeatSchedule {
     queued: Arc<AtomicBool>,
     /// The time at which the last heartbeat entered that queue.
     queued_at: Duration,
-    /// The time at which this node last began to pause its heartbeats, because it is sidelined.
-    yielded: Option<Duration>,
+}
+
+/// The pauses in which a leader gives way to another voter.
+#[derive(Debug, Default)]
+pub(super) struct Yields {
+    /// The time at which the last pause began.
+    began: Option<Duration>,
+}
+
+// === impl Yields ===
+
+impl Yields {
+    /// Begins a pause, unless the last one began less than [`YIELD_EVERY`] ago. Returns whether a
+    /// pause has begun.
+    pub(super) fn begin(&mut self, now: Duration) -> bool {
+        let is_due = self.began.is_none_or(|began| now >= began + YIELD_EVERY);
+        if is_due {
+            self.began = Some(now);
+        }
+        is_due
+    }
+
+    /// Lets a pause that lasts begin again.
+    fn prolong(&mut self, now: Duration) {
+        if self.is_pausing(now) {
+            self.began = Some(now);
+        }
+    }
+
+    pub(super) fn is_pausing(&self, now: Duration) -> bool {
+        self.began.is_some_and(|began| now < began + YIELD_FOR)
+    }
 }
 
 // === impl HeartbeatSchedule ===
@@ -87,12 +117,6 @@ impl HeartbeatSchedule {
         self.leads.take_if(|(known, _)| *known != term);
         let (_, since) = self.leads.get_or_insert((term, now));
         now < *since + BEGINS_MAX
-    }
-
-    /// Returns whether a sidelined leader is to pause its heartbeats at present.
-    fn yields(&mut self, now: Duration) -> bool {
-        self.yielded.take_if(|since| now >= *since + YIELD_EVERY);
-        now < *self.yielded.get_or_insert(now) + YIELD_FOR
     }
 
     fn is_due(&mut self, now: Duration) -> bool {
@@ -155,9 +179,7 @@ impl RaftLog {
         if !pacemaker.is_due(now) {
             return;
         }
-        if self.should_yield(metrics) && pacemaker.yields(now) {
-            // The time reaches beyond the next heartbeat, which renews it.
-            *self.yields_until.lock() = now + 2 * INTERVAL;
+        if self.pauses(metrics, now) {
             return;
         }
 
@@ -183,6 +205,22 @@ impl RaftLog {
         if !is_stalled && (begins || self.is_heard(metrics)) {
             self.send_to_all(vote, metrics);
         }
+    }
+
+    /// Returns whether this leader gives way to another voter at present.
+    fn pauses(&self, metrics: &Metrics, now: Duration) -> bool {
+        let is_sidelined = self.should_yield(metrics);
+        let is_writing = self.log.activity().is_writing;
+
+        let mut yields = self.yields.lock();
+        if is_sidelined {
+            yields.begin(now);
+        }
+        // The followers hear of each write that was in flight, which on a slow disk takes seconds.
+        if is_writing {
+            yields.prolong(now);
+        }
+        yields.is_pausing(now)
     }
 
     /// Returns whether this node leads and a majority has answered recently. The answer to an append
@@ -283,11 +321,29 @@ mod tests {
     }
 
     #[test]
-    fn a_sidelined_leader_that_nobody_replaces_resumes_its_heartbeats() {
-        let mut pacemaker = HeartbeatSchedule::default();
-        assert!(pacemaker.yields(ms(100)) && pacemaker.yields(ms(99) + YIELD_FOR));
-        assert!(!pacemaker.yields(ms(100) + YIELD_FOR) && !pacemaker.yields(ms(99) + YIELD_EVERY));
-        assert!(pacemaker.yields(ms(100) + YIELD_EVERY));
+    fn a_leader_that_nobody_replaces_resumes_its_heartbeats() {
+        let mut yields = Yields::default();
+        assert!(!yields.is_pausing(ms(100)));
+        assert!(yields.begin(ms(100)));
+        assert!(yields.is_pausing(ms(99) + YIELD_FOR));
+        assert!(!yields.is_pausing(ms(100) + YIELD_FOR));
+
+        assert!(!yields.begin(ms(99) + YIELD_EVERY));
+        assert!(!yields.is_pausing(ms(99) + YIELD_EVERY));
+        assert!(yields.begin(ms(100) + YIELD_EVERY));
+    }
+
+    #[test]
+    fn a_write_prolongs_only_a_pause_that_lasts() {
+        let mut yields = Yields::default();
+        yields.prolong(ms(0));
+        assert!(!yields.is_pausing(ms(0)));
+
+        yields.begin(ms(0));
+        yields.prolong(ms(1000));
+        assert!(yields.is_pausing(ms(999) + YIELD_FOR));
+        yields.prolong(ms(1000) + YIELD_FOR);
+        assert!(!yields.is_pausing(ms(1000) + YIELD_FOR));
     }
 
     #[test]

@@ -25,7 +25,7 @@ use super::{
     CheckedContent, LogId, Metrics, NodeId, PublishedImage, QuorumNode,
     doubt::RestartDoubt,
     election::{Election, RAFT_LEASE_MS},
-    heartbeat::{Contacts, VoterAnswers},
+    heartbeat::{Contacts, VoterAnswers, Yields},
     log_store::LogStore,
     network::{QuorumCallError, QuorumConnections, SNAPSHOT_CHUNK_MS, broker},
     runtime::EnvRaft,
@@ -128,9 +128,7 @@ pub(crate) struct RaftLog {
     /// queue before it looks at the followers' answers, so a stream of proposals that outruns the
     /// disk would keep all of them from committing.
     write_turn: Arc<tokio::sync::Mutex<()>>,
-    /// The time until which this leader appends no proposals, because it gives way to another voter.
-    /// Each append would keep the followers from an election.
-    pub(super) yields_until: Mutex<Duration>,
+    pub(super) yields: Mutex<Yields>,
     pub(super) closing: AtomicBool,
     committed: Arc<AtomicU64>,
 }
@@ -233,7 +231,7 @@ impl RaftLog {
             admission: tokio::sync::Mutex::default(),
             changing: tokio::sync::Mutex::default(),
             write_turn: Arc::default(),
-            yields_until: Mutex::default(),
+            yields: Mutex::default(),
             closing: AtomicBool::new(false),
             committed,
         }))
@@ -367,30 +365,6 @@ impl RaftLog {
 
     /// Commits a command as the leader.
     pub(super) async fn write_here(&self, envelope: Envelope, limit: Duration) -> Proposed {
-        if !self.sidelines_this_node(&envelope.command) {
-            return self.append_proposal(envelope, limit).await;
-        }
-
-        // A leader with a slow disk would otherwise first write all proposals that wait.
-        *self.yields_until.lock() = self.env.now() + limit;
-        let proposed = self.append_proposal(envelope, limit).await;
-        if !self.should_yield(&self.raft.metrics().borrow()) {
-            *self.yields_until.lock() = Duration::ZERO;
-        }
-        proposed
-    }
-
-    /// Returns whether `command` sidelines this node, which is not sidelined yet.
-    fn sidelines_this_node(&self, command: &Command) -> bool {
-        let Command::SetSideline { member, sideline } = command else {
-            return false;
-        };
-        let me = broker(self.node);
-        member.broker == me && sideline.is_some() && self.published.image().sidelined(me).is_none()
-    }
-
-    async fn append_proposal(&self, envelope: Envelope, limit: Duration) -> Proposed {
-        let is_own_sideline = self.sidelines_this_node(&envelope.command);
         let alone = is_sole_voter(&self.raft.metrics().borrow(), self.node);
         let write = self.raft.call(|raft| raft.client_write(envelope));
         let written = if alone {
@@ -401,7 +375,8 @@ impl RaftLog {
             let Ok(turn) = self.env.timeout(limit, turn).await else {
                 return Proposed::NotLeader(None);
             };
-            if self.env.now() < *self.yields_until.lock() && !is_own_sideline {
+            // Each append would keep the followers from electing another leader.
+            if self.yields.lock().is_pausing(self.env.now()) {
                 return Proposed::NotLeader(None);
             }
 
@@ -563,6 +538,11 @@ impl MetadataLog for RaftLog {
 
     fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.subscribe()
+    }
+
+    fn yield_leadership(&self) -> bool {
+        let is_replaceable = !is_sole_voter(&self.raft.metrics().borrow(), self.node);
+        is_replaceable && self.yields.lock().begin(self.env.now())
     }
 
     fn status(&self) -> QuorumStatus {

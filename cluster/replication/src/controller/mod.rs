@@ -45,7 +45,7 @@ use std::{
 };
 
 use mainstem_env::{Env, next_tick};
-use mainstem_metadata::{Command, Image, Leadership, Metadata, SegmentFlush, Topic};
+use mainstem_metadata::{Command, Image, Leadership, Metadata, SegmentFlush, Sideline, Topic};
 use mainstem_peers::{Peers, Service};
 use mainstem_record::{BrokerId, Member, SegmentId};
 use parking_lot::Mutex;
@@ -375,6 +375,12 @@ impl ControllerInner {
             };
             effects.extend(term.sideline(&quorum, self.sidelines_nodes, now));
 
+            if let Some(reason) = self.reason_to_yield(term, &quorum, &effects, now)
+                && self.metadata.yield_leadership()
+            {
+                tracing::warn!(reason, "giving up the metadata leadership");
+            }
+
             self.show_sidelined(&image, shown);
             self.show(term, shown, now);
 
@@ -391,6 +397,32 @@ impl ControllerInner {
             (effects, now + pause)
         });
         ticked.unwrap_or_default()
+    }
+
+    /// Returns the reason why another voter should be the controller, if there is one. The proposals
+    /// among `effects` then wait, and are rejected if one takes over.
+    fn reason_to_yield(
+        &self,
+        term: &Term,
+        quorum: &Quorum<'_>,
+        effects: &[Effect],
+        now: Duration,
+    ) -> Option<&'static str> {
+        if term.is_unreachable(quorum, now) {
+            return Some(
+                "most voters send no heartbeats; is this node's cluster.listen port open?",
+            );
+        }
+
+        // A successor commits this sidelining several seconds sooner than a slow disk can.
+        let has_slow_disk = effects.iter().any(|effect| match effect {
+            Effect::Propose(Command::SetSideline {
+                member,
+                sideline: Some(Sideline::SlowDisk { .. }),
+            }) => *member == self.parties.me,
+            _ => false,
+        });
+        has_slow_disk.then_some("this node's disk is slow")
     }
 
     fn voters(&self) -> BTreeSet<BrokerId> {

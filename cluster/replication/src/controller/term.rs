@@ -268,6 +268,24 @@ impl Term {
         }
     }
 
+    /// Returns whether a majority of the voters has sent no heartbeat for a session timeout. This node
+    /// leads only while a majority answers it, so those voters run and cannot reach it.
+    pub(crate) fn is_unreachable(&self, quorum: &Quorum<'_>, now: Duration) -> bool {
+        let image = self.census.image();
+        let silent: BTreeSet<BrokerId> = registered(image)
+            .into_iter()
+            .map(|node| node.member)
+            .filter(|member| self.liveness.silent_for(*member, now) >= self.timers.session_timeout)
+            .map(|member| member.broker)
+            .collect();
+        if silent.is_empty() {
+            return false;
+        }
+
+        let voters = (quorum.voters)();
+        voters.intersection(&silent).count() > voters.len() / 2
+    }
+
     /// Records a node's report on its work.
     pub(crate) fn take_report(&mut self, report: Report, now: Duration) {
         self.judge.take_report(report, now);

@@ -532,3 +532,30 @@ fn two_controllers_at_once_are_harmless() {
         assert!(world.leader(partition(1, index)).is_some());
     }
 }
+
+#[test]
+fn a_controller_is_unreachable_once_most_voters_are_silent() {
+    let is_unreachable = |world: &World| {
+        let quorum = Quorum {
+            controller: BrokerId(1),
+            voters: &|| (1..=3).map(BrokerId).collect(),
+        };
+        world.term.is_unreachable(&quorum, world.now)
+    };
+    let mut world = World::new(5);
+    world.run(ms(1_000));
+    for broker in 3..=5 {
+        world.kill(broker);
+    }
+    world.run(ms(5_000));
+    assert!(!is_unreachable(&world));
+
+    world.kill(2);
+    world.run(ms(2_000));
+    assert!(!is_unreachable(&world));
+    world.run(ms(1_500));
+    assert!(is_unreachable(&world));
+
+    world.change_controller();
+    assert!(!is_unreachable(&world));
+}

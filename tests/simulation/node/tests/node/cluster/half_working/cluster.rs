@@ -90,7 +90,7 @@ impl Cluster {
         );
     }
 
-    /// Creates topics of one partition until each broker leads one. Returns their names.
+    /// Creates topics of one partition until each broker leads one. Returns the name of one topic of each broker.
     pub(super) async fn create_topic_at_each_broker(
         &self,
         prefix: &str,
@@ -98,13 +98,19 @@ impl Cluster {
     ) -> Vec<String> {
         let mut topics = Vec::new();
         let mut leaders = BTreeSet::new();
-        while leaders.len() < self.brokers {
-            assert!(topics.len() < 4 * self.brokers, "only {leaders:?} lead");
-            let topic = format!("{prefix}{}", topics.len());
+        // Placement evens out the leaders, so a broker that leads many partitions gets its turn late.
+        for number in 0..20 * self.brokers {
+            let topic = format!("{prefix}{number}");
             self.create_topic(&topic, replicas).await;
-            leaders.insert(self.replicas(&topic)[0]);
-            topics.push(topic);
+            if leaders.insert(self.replicas(&topic)[0]) {
+                topics.push(topic);
+            }
+            if topics.len() == self.brokers {
+                break;
+            }
         }
+        assert_eq!(topics.len(), self.brokers, "only {leaders:?} lead");
+
         self.clients.sleep(LOOK).await;
         until_well(&self.run.nodes, STARTS).await;
         topics

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use mainstem_simulation::{Dice, HostId};
 
-use crate::nodes::Nodes;
+use crate::{node::CLUSTER_PORT, nodes::Nodes};
 
 /// The largest packet that passes a link with a wrong MTU.
 const MTU_BYTES: usize = 1400;
@@ -16,6 +16,8 @@ const DISK_LATENCY: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Debug)]
 pub(in crate::cluster) enum LinkFault {
     Cut,
+    /// A firewall drops the packets to the receiver's peer port.
+    ClosedPort,
     WrongMtu,
     Thin,
 }
@@ -99,6 +101,10 @@ impl Defect {
         match self {
             Self::Link(from, to, LinkFault::Cut) if begins => net.cut(from, to),
             Self::Link(from, to, LinkFault::Cut) => net.heal(from, to),
+            Self::Link(from, to, LinkFault::ClosedPort) if begins => {
+                net.close_port(from, to, CLUSTER_PORT);
+            }
+            Self::Link(from, to, LinkFault::ClosedPort) => net.open_port(from, to, CLUSTER_PORT),
             Self::Link(from, to, LinkFault::WrongMtu) => {
                 net.set_mtu(from, to, begins.then_some(MTU_BYTES));
             }

@@ -9,7 +9,7 @@ use super::{
     client::{Client, Message},
     defects::{
         Defect,
-        LinkFault::{Cut, Thin, WrongMtu},
+        LinkFault::{ClosedPort, Cut, Thin, WrongMtu},
         both_ways, one_way,
     },
     devices, names, play,
@@ -120,6 +120,11 @@ mod slow {
         #[test]
         fn one_way_cut_between_two_nodes() {
             hold(THREE, |nodes| one_way(Cut, &[nodes[1]], &[nodes[2]]));
+        }
+
+        #[test]
+        fn nobody_reaches_the_controllers_port() {
+            hold(THREE, |nodes| one_way(ClosedPort, nodes, &nodes[..1]));
         }
 
         #[test]

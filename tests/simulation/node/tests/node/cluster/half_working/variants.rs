@@ -10,7 +10,7 @@ use super::{
     FAULT, Scene, Stage, THREE,
     defects::{
         Defect,
-        LinkFault::{Cut, Thin, WrongMtu},
+        LinkFault::{ClosedPort, Cut, Thin, WrongMtu},
         both_ways, one_way,
     },
     play,
@@ -50,6 +50,52 @@ fn one_way_cut_to_the_controller() {
 #[ignore = "long: run by `make test-long`"]
 fn controller_sends_but_receives_nothing() {
     hold(THREE, |nodes| one_way(Cut, nodes, &[nodes[0]]));
+}
+
+#[test]
+#[ignore = "long: run by `make test-long`"]
+fn nobody_reaches_the_port_of_the_controller_of_five() {
+    hold(FIVE, |nodes| one_way(ClosedPort, nodes, &nodes[..1]));
+}
+
+#[test]
+#[ignore = "long: run by `make test-long`"]
+fn nobody_reaches_the_port_of_a_voter() {
+    hold(THREE, |nodes| one_way(ClosedPort, nodes, &[nodes[1]]));
+}
+
+#[test]
+#[ignore = "long: run by `make test-long`"]
+fn nobody_reaches_the_port_of_the_last_of_five() {
+    hold(FIVE, |nodes| one_way(ClosedPort, nodes, &[nodes[4]]));
+}
+
+#[test]
+#[ignore = "long: run by `make test-long`"]
+fn nobody_reaches_the_port_of_a_gateway() {
+    hold(WITH_GATEWAY, |nodes| {
+        one_way(ClosedPort, nodes, &[nodes[3]])
+    });
+}
+
+#[test]
+#[ignore = "long: run by `make test-long`"]
+fn controller_reaches_no_port() {
+    hold(THREE, |nodes| one_way(ClosedPort, &nodes[..1], nodes));
+}
+
+#[test]
+#[ignore = "long: run by `make test-long`"]
+fn voter_reaches_no_port() {
+    hold(THREE, |nodes| one_way(ClosedPort, &[nodes[1]], nodes));
+}
+
+#[test]
+#[ignore = "long: run by `make test-long`"]
+fn gateway_reaches_no_port() {
+    hold(WITH_GATEWAY, |nodes| {
+        one_way(ClosedPort, &[nodes[3]], nodes)
+    });
 }
 
 #[test]
