@@ -106,8 +106,9 @@ impl Prober {
             && self.timed_file.is_some()
             && image.stateful_nodes() > 1;
 
+        let received = self.peers.received_bytes();
         let mut probes = self.probes.lock();
-        probes.begin_round(&image, is_sluggish);
+        probes.begin_round(&image, is_sluggish, &received);
         let has_started_timing = self.timed_file.is_some() && probes.start_timing();
         let report = probes.report();
         drop(probes);
@@ -117,7 +118,7 @@ impl Prober {
             host.spawn("timed write", Arc::clone(self).time_write(path.clone()));
         }
         self.contact.controller.take_reports([report]);
-        self.measure_lines();
+        self.measure_lines(received);
     }
 
     fn judge(&self, standing: &mut Standing, is_round: bool) -> Verdict {

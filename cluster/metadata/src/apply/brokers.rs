@@ -410,8 +410,33 @@ pub(super) fn set_sideline(
     sideline: Option<Sideline>,
 ) -> Result<Applied, ApplyError> {
     check_incarnation(image, member)?;
+    if sideline.is_some() && image.feature_level >= FeatureLevel::V9 {
+        check_can_spare(image, member.broker)?;
+    }
+
     set_broker(image, member.broker, |broker| broker.sideline = sideline);
     Ok(Applied::BrokerChanged)
+}
+
+/// Rejects a sidelining that would leave too few brokers in service. Fenced brokers count, because
+/// one that has lost only the controller returns once the controller is sidelined.
+fn check_can_spare(image: &Image, node: BrokerId) -> Result<(), ApplyError> {
+    let in_service: Vec<BrokerId> = image
+        .brokers
+        .values()
+        .filter(|broker| broker.can_take_over() && broker.sideline.is_none())
+        .map(|broker| broker.id)
+        .collect();
+    if !in_service.contains(&node) {
+        return Ok(());
+    }
+
+    let have = in_service.len() - 1;
+    let need = image.brokers_needed();
+    if have < need {
+        return Err(ApplyError::TooFewMembers { have, need });
+    }
+    Ok(())
 }
 
 /// Applies [`Command::DeclareLost`], or [`Command::UnregisterBroker`] if `forget` is set.

@@ -320,6 +320,39 @@ fn a_sideline_belongs_to_level_5_and_ends_with_its_incarnation() {
 }
 
 #[test]
+fn from_level_9_a_sidelining_leaves_two_brokers_in_service() {
+    let set = |id: i32, is_sidelined: bool| Command::SetSideline {
+        member: Member::new(BrokerId(id), Incarnation(1)),
+        sideline: is_sidelined.then(|| crate::Sideline::Cut {
+            peers: [BrokerId(id % 3 + 1)].into(),
+        }),
+    };
+    let mut log = Log::default();
+    for id in 1..=3 {
+        let command = registration(BrokerId(id), id as u128, None);
+        log.apply(&command).expect("register");
+    }
+
+    log.image.feature_level = FeatureLevel::V8;
+    for id in 1..=3 {
+        log.apply(&set(id, true)).expect("old entries replay");
+    }
+
+    log.image.feature_level = FeatureLevel::V9;
+    log.apply(&set(1, true)).expect("new evidence");
+    log.apply(&set(1, false)).expect("a return");
+    log.apply(&set(2, false)).expect("a return");
+    let too_few = Err(ApplyError::TooFewMembers { have: 1, need: 2 });
+    assert_eq!(log.apply(&set(2, true)), too_few);
+    assert_eq!(log.image.sidelined(BrokerId(2)), None);
+
+    log.apply(&set(3, false)).expect("a return");
+    let member = Member::new(BROKER, Incarnation(1));
+    log.apply(&Command::FenceBroker { member }).expect("fence");
+    log.apply(&set(2, true)).expect("a fenced broker counts");
+}
+
+#[test]
 fn a_restart_keeps_the_free_space_of_the_same_directory() {
     let mut log = Log::with_broker();
     log.image.feature_level = crate::FeatureLevel::V3;

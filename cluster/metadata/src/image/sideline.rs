@@ -63,6 +63,11 @@ impl Broker {
     pub fn has_fault(&self) -> bool {
         self.disk.fault.is_some() || self.sideline.is_some()
     }
+
+    /// Whether the broker could take over the segments of a sidelined one, provided that it runs.
+    pub fn can_take_over(&self) -> bool {
+        self.stays() && !self.draining && self.disk.fault.is_none()
+    }
 }
 
 // === impl Image ===
@@ -71,6 +76,16 @@ impl Image {
     /// Returns the reason why a node is sidelined, if it is.
     pub fn sidelined(&self, node: BrokerId) -> Option<&Sideline> {
         self.brokers.get(&node)?.sideline.as_ref()
+    }
+
+    /// Returns the least number of brokers that a sidelining must leave in service. That is two,
+    /// unless some replicated partition can do with one.
+    pub fn brokers_needed(&self) -> usize {
+        let one_suffices = self.partitions().any(|(_, topic, record)| {
+            let min_insync = record.active().map(|open| open.min_insync_count());
+            record.replication_factor(topic) > 1 && min_insync == Some(1)
+        });
+        if one_suffices { 1 } else { 2 }
     }
 
     /// Returns whether a broker has a disk fault or is sidelined.

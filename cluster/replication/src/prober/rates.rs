@@ -1,6 +1,6 @@
 //! Measures this node's lines while probes are delayed, and tells the controller their rates.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
@@ -24,10 +24,9 @@ const TRIAL_PROBE_MAX: Duration = Duration::from_millis(250);
 pub(super) struct RatesService(pub(super) Controller);
 
 impl Prober {
-    /// Takes the measurements of one round.
-    pub(super) fn measure_lines(self: &Arc<Self>) {
+    /// Takes the measurements of one round. `totals` has the bytes that have arrived from each peer.
+    pub(super) fn measure_lines(self: &Arc<Self>, totals: BTreeMap<BrokerId, u64>) {
         let host = &self.contact.host;
-        let totals = self.peers.received_bytes();
         let mut meter = self.meter.lock();
         let trial = meter.begin_round(&self.probes.lock(), totals);
         let rates = meter.rates();

@@ -120,12 +120,7 @@ impl Situation<'_> {
         if self.sound().any(has_partner) {
             return 2;
         }
-        let mut partitions = self.image.partitions();
-        let needs_one = partitions.any(|(_, topic, record)| {
-            let min_insync = record.active().map(|open| open.min_insync_count());
-            record.replication_factor(topic) > 1 && min_insync == Some(1)
-        });
-        if needs_one { 1 } else { 2 }
+        self.image.brokers_needed()
     }
 
     fn leaves(&self, needed: usize, out: &Nodes) -> bool {
@@ -135,12 +130,7 @@ impl Situation<'_> {
 
     /// Returns the brokers that could take over segments.
     fn sound(&self) -> impl Iterator<Item = BrokerId> {
-        let is_sound = |broker: &&Broker| {
-            broker.stays()
-                && !broker.draining
-                && broker.disk.fault.is_none()
-                && self.is_up(broker.id)
-        };
+        let is_sound = |broker: &&Broker| broker.can_take_over() && self.is_up(broker.id);
         let sound = self.image.brokers.values().filter(is_sound);
         sound.map(|broker| broker.id)
     }

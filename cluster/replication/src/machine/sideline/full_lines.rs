@@ -6,8 +6,9 @@
 //! replica its place in the ISR, or if a second line of the same broker is full too. And a
 //! producer can fill any line, so the full lines must also move far less than the other lines can.
 //!
-//! Nobody is blamed while a line between other brokers has had lasting delays too, or if there is
-//! no trial to compare with.
+//! Delays alone blame nobody. Neither do they if a line between other brokers was delayed meanwhile,
+//! as when all nodes are short of CPU. And they must outlast the trial, which may have been made just
+//! after all lines have recovered.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,7 +44,9 @@ pub(super) struct FullLines {
 struct Delays {
     /// The length of the run. A time in which the line is stuck neither counts nor ends the run.
     lasted: Duration,
-    /// True once a run has lasted for the patience. A shorter one is forgotten when it ends.
+    /// The part of the run in which one broker's thin lines have explained all delays.
+    thin_for: Duration,
+    /// True once a run has lasted for the patience.
     is_remembered: bool,
     last_at: Duration,
     is_full: bool,
@@ -95,17 +98,28 @@ impl FullLines {
                     .is_some_and(|node| node.roles.broker && super::serves_clients(node))
         };
         self.lines.retain(|line, delays| {
-            let is_recent = delays.is_remembered && now < delays.last_at + REMEMBERED_FOR;
-            (is_recent || delays.goes_on(now)) && line.iter().all(is_running_broker)
+            let kept_for = if delays.is_remembered {
+                REMEMBERED_FOR
+            } else {
+                2 * self.patience
+            };
+            now < delays.last_at + kept_for && line.iter().all(is_running_broker)
         });
 
         // A controller behind full lines hears late of the other lines. So it is blamed only once
         // a peer has found no other delay.
         let may_blame =
             |id: BrokerId| id != controller || reports.clone().any(|report| report.delayed == [id]);
-        if self.is_one_broker_overloaded(image, may_blame, now) {
+        if self.has_one_thin_broker(may_blame, now) {
             for delays in self.lines.values_mut() {
-                delays.is_full = true;
+                if delays.last_at == now {
+                    delays.thin_for += SAMPLE_INTERVAL;
+                }
+            }
+            if self.delays_hurt(image, now) {
+                for delays in self.lines.values_mut() {
+                    delays.is_full = true;
+                }
             }
         }
 
@@ -135,6 +149,7 @@ impl FullLines {
             let delays = self.lines.entry(*line).or_default();
             if !delays.goes_on(now) {
                 delays.lasted = Duration::ZERO;
+                delays.thin_for = Duration::ZERO;
             }
             if !stuck.contains(line) {
                 delays.lasted += SAMPLE_INTERVAL;
@@ -144,33 +159,46 @@ impl FullLines {
         }
     }
 
-    /// Returns whether all delays involve one broker whose lines are thin, and have lasted long
-    /// enough to hurt.
-    fn is_one_broker_overloaded(
-        &self,
-        image: &Image,
-        may_blame: impl Fn(BrokerId) -> bool,
-        now: Duration,
-    ) -> bool {
-        let lasting = self
-            .lines
-            .iter()
-            .filter(|(_, delays)| delays.goes_on(now) && delays.lasted >= 2 * self.patience);
-        let lasting: Vec<Cut> = lasting.map(|(line, _)| *line).collect();
-        let Some(first) = lasting.first() else {
+    /// Returns whether all delays involve one broker whose lines are thin.
+    fn has_one_thin_broker(&self, may_blame: impl Fn(BrokerId) -> bool, now: Duration) -> bool {
+        let Some(first) = self.lines.keys().next() else {
             return false;
         };
-        // The lines of a node whose rates have not arrived are judged by their delays alone.
-        let has_rates = lasting
-            .iter()
+        let has_rates = self
+            .suspects(now)
             .flatten()
             .all(|id| self.rates.contains_key(id));
-        let explains_all = |id: &BrokerId| {
+        if !has_rates {
+            return false;
+        }
+
+        first.iter().any(|id| {
             may_blame(*id)
                 && self.lines.keys().all(|line| line.contains(id))
-                && (!has_rates || self.has_thin_lines(*id, now))
+                && self.has_thin_lines(*id, now)
+        })
+    }
+
+    /// Returns whether delays have lasted on several thin lines, or on one across which a replica is
+    /// out of sync.
+    fn delays_hurt(&self, image: &Image, now: Duration) -> bool {
+        let has_lasted = |delays: &Delays| {
+            delays.goes_on(now)
+                && delays.lasted >= 2 * self.patience
+                && delays.thin_for >= self.patience
         };
-        first.iter().any(explains_all) && (lasting.len() > 1 || lags_across(image, *first))
+        let lasting: Vec<Cut> = self
+            .lines
+            .iter()
+            .filter(|(_, delays)| has_lasted(delays))
+            .map(|(line, _)| *line)
+            .collect();
+
+        match lasting[..] {
+            [] => false,
+            [line] => lags_across(image, line),
+            _ => true,
+        }
     }
 
     /// Compares the bytes that the delayed lines of `broker` move with the median of the trials on

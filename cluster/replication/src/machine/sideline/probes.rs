@@ -7,6 +7,10 @@
 //! may pass where large ones do not, so some probes are large: one from time to time, each one
 //! after a failure, and the next ones to both ends of a line that a report newly calls delayed.
 //!
+//! A full line loses packets, which stalls one of its connections now and then. So while a line is
+//! *busy*, its peer is stuck only once several probes in a row have failed. A line is busy if an
+//! answer comes late, or if many bytes arrive from the peer while its answer is overdue.
+//!
 //! A broker times a synced write of one page when its disk's real work is slow to return. If that
 //! write is slow too, it and the other brokers time one in each round. An idle disk is not written
 //! for this otherwise.
@@ -24,6 +28,10 @@ pub(crate) const ROUND: Duration = Duration::from_secs(1);
 /// The number of rounds between two large probes of a peer that answers. Small probes suffice in
 /// between, because a lost packet of real work holds up everything behind it on the connection.
 const LARGE_EVERY: u32 = 30;
+/// The bytes that arrive in a round from which a line is busy. That is more than large probes bring.
+const BUSY_BYTES: u64 = 32 << 10;
+/// The number of prompt answers in a row after which a line is no longer busy.
+const BUSY_ANSWERS: u32 = 10;
 /// The time of a synced write from which a disk is slow enough to hurt.
 const SLOW_SYNC_MS: u32 = 200;
 /// The number of rounds for which a sluggish disk stays suspected, unless it proves to be fast.
@@ -63,8 +71,13 @@ struct Peer {
     /// True for a gateway. There may be many, so one is probed only while its own probes are missing.
     is_gateway: bool,
     is_in_flight: bool,
-    /// True if the last probe has failed. Only a large probe ends this state.
-    has_failed: bool,
+    /// The number of probes that have failed since the last answer. Only a large probe ends a run of
+    /// failures.
+    failures: u32,
+    /// The number of prompt answers that must still come before the line is no longer busy.
+    busy_for: u32,
+    /// The total bytes that had arrived from the peer when this round began.
+    received: u64,
     /// True if the last outcome was [`Outcome::NotProbing`].
     is_not_probing: bool,
     /// True if the last answer came late.
@@ -82,6 +95,36 @@ impl Peer {
     /// Returns whether the next answer is overdue, which by default it is after one round.
     fn is_late(&self, patience: u32) -> bool {
         self.silent > patience / 3
+    }
+
+    fn has_failed(&self) -> bool {
+        self.failures > 0
+    }
+
+    fn is_stuck(&self, patience: u32) -> bool {
+        let failures_min = if self.busy_for > 0 { 2 * patience } else { 1 };
+        self.failures >= failures_min && self.silent >= patience
+    }
+
+    /// Takes the total bytes that have arrived from the peer.
+    fn take_received(&mut self, total: u64, patience: u32) {
+        let arrived = total.saturating_sub(self.received);
+        self.received = total;
+        if arrived >= BUSY_BYTES && self.is_late(patience) {
+            self.busy_for = BUSY_ANSWERS;
+        }
+    }
+
+    fn take_answer(&mut self, patience: u32) {
+        self.was_late = self.is_late(patience);
+        if !self.was_late {
+            self.busy_for = self.busy_for.saturating_sub(1);
+        } else if !self.has_failed() {
+            self.busy_for = BUSY_ANSWERS;
+        }
+
+        self.failures = 0;
+        self.silent = 0;
     }
 }
 
@@ -102,8 +145,14 @@ impl Probes {
         }
     }
 
-    /// Begins the next round. `is_sluggish` says whether the disk's real work is slow to return.
-    pub(crate) fn begin_round(&mut self, image: &Image, is_sluggish: bool) {
+    /// Begins the next round. `is_sluggish` says whether the disk's real work is slow to return, and
+    /// `received` has the total bytes that have arrived from each peer.
+    pub(crate) fn begin_round(
+        &mut self,
+        image: &Image,
+        is_sluggish: bool,
+        received: &BTreeMap<BrokerId, u64>,
+    ) {
         let mut before = std::mem::take(&mut self.peers);
         self.is_gateway = image.gateway(self.me.broker).is_some();
         let is_peer = |node: &&Broker| {
@@ -121,6 +170,9 @@ impl Probes {
             if peer.silent >= self.patience {
                 peer.answer = None;
             }
+
+            let total = received.get(&node.id).copied().unwrap_or(0);
+            peer.take_received(total, self.patience);
             self.peers.insert(node.id, peer);
         }
 
@@ -150,10 +202,10 @@ impl Probes {
         let mut due = Vec::new();
         for (id, peer) in &mut self.peers {
             let is_due = is_round && (!peer.is_gateway || peer.silent >= self.patience);
-            if peer.is_in_flight || !(is_due || peer.has_failed) {
+            if peer.is_in_flight || !(is_due || peer.has_failed()) {
                 continue;
             }
-            let is_large = peer.has_failed || peer.until_large == 0;
+            let is_large = peer.has_failed() || peer.until_large == 0;
             if is_large {
                 peer.until_large = LARGE_EVERY;
             }
@@ -168,17 +220,17 @@ impl Probes {
             return;
         };
         peer.is_in_flight = false;
-        peer.has_failed = matches!(outcome, Outcome::Failed);
+        if matches!(outcome, Outcome::Failed) {
+            peer.failures = peer.failures.saturating_add(1);
+        } else {
+            peer.take_answer(self.patience);
+        }
+
         peer.is_not_probing = matches!(outcome, Outcome::NotProbing);
         peer.answer = match outcome {
             Outcome::Answered(answer) => answer,
             Outcome::NotProbing | Outcome::Failed => None,
         };
-
-        if !peer.has_failed {
-            peer.was_late = peer.is_late(self.patience);
-            peer.silent = 0;
-        }
     }
 
     /// Returns whether to time a write now, because this disk is suspected or a peer's is slow.
@@ -247,7 +299,7 @@ impl Probes {
     /// Returns whether no work passes between this node and a peer.
     pub(super) fn is_stuck(&self, id: BrokerId) -> bool {
         let peer = self.peers.get(&id);
-        peer.is_some_and(|peer| peer.has_failed && peer.silent >= self.patience)
+        peer.is_some_and(|peer| peer.is_stuck(self.patience))
     }
 
     /// Each node probes on the connection that it has dialled, so missing reports show a queue in the
@@ -288,7 +340,7 @@ impl Probes {
     /// Returns the peer with the fewest `delays` among those that answer promptly. Of equal peers,
     /// each node takes the one after itself, so that not all nodes take the same.
     pub(super) fn least_delayed(&self, delays: &BTreeMap<BrokerId, usize>) -> Option<BrokerId> {
-        let peers = self.peers.iter().filter(|(_, peer)| !peer.has_failed);
+        let peers = self.peers.iter().filter(|(_, peer)| !peer.has_failed());
         let prompt = peers
             .map(|(id, _)| *id)
             .filter(|id| self.has_line_to(*id) && !self.is_delayed(*id));

@@ -161,8 +161,10 @@ impl Cluster {
         let image = self.image.clone();
         let voters = self.voters.clone();
         let has_lost_controller = !self.passes(id, 1, false);
+        let received = self.received(id);
         let node = self.node(id);
-        node.probes.begin_round(&image, node.sync_ms > 100);
+        node.probes
+            .begin_round(&image, node.sync_ms > 100, &received);
         if node.probes.start_timing() {
             let took = Duration::from_millis(node.sync_ms);
             node.probes.end_timing(Some(took));
@@ -205,11 +207,16 @@ impl Cluster {
         }
     }
 
-    fn measure(&mut self, id: i32) {
-        let bytes_per_second = self.trial_rate;
+    /// Returns the total bytes that have arrived at a node from each peer.
+    fn received(&self, id: i32) -> BTreeMap<BrokerId, u64> {
         let total = self.now.as_secs() * FULL_RATE;
         let senders = self.full.iter().filter(|(_, to)| *to == id);
-        let totals = senders.map(|(from, _)| (BrokerId(*from), total)).collect();
+        senders.map(|(from, _)| (BrokerId(*from), total)).collect()
+    }
+
+    fn measure(&mut self, id: i32) {
+        let bytes_per_second = self.trial_rate;
+        let totals = self.received(id);
         let node = self.node(id);
         let Some(meter) = &mut node.meter else {
             return;
@@ -393,7 +400,7 @@ fn one_full_line_counts_only_while_a_replica_is_out_of_sync() {
     let member = cluster.nodes[&2].member;
     cluster.apply(Command::FenceBroker { member });
     cluster.apply(Command::UnfenceBroker { member });
-    cluster.run(1);
+    cluster.run(2);
     assert_eq!(cluster.sidelined(), [2]);
 }
 
@@ -412,7 +419,7 @@ fn full_lines_are_thin_only_if_together_they_move_far_less_than_another_line() {
 }
 
 #[test]
-fn a_node_that_catches_up_on_an_ordinary_line_is_sidelined_only_if_it_sends_no_rates() {
+fn a_node_that_catches_up_on_an_ordinary_line_is_not_sidelined_even_if_it_sends_no_rates() {
     let mut cluster = Cluster::new(3, 0);
     cluster.trial_rate = FULL_RATE;
     cluster.full = vec![(1, 2)];
@@ -422,8 +429,51 @@ fn a_node_that_catches_up_on_an_ordinary_line_is_sidelined_only_if_it_sends_no_r
     cluster.run(60);
     assert_eq!(cluster.changes, 0);
     cluster.node(2).meter = None;
+    cluster.run(60);
+    assert_eq!(cluster.changes, 0);
+}
+
+#[test]
+fn delays_are_not_compared_with_a_trial_from_after_they_ended() {
+    for seconds in 10..20 {
+        let mut cluster = Cluster::new(3, 0);
+        cluster.trial_rate = FULL_RATE;
+        cluster.full = vec![(2, 1), (2, 3)];
+        cluster.run(seconds);
+
+        cluster.full.clear();
+        cluster.trial_rate = 100 * FULL_RATE;
+        cluster.run(15);
+        assert_eq!(cluster.changes, 0, "after {seconds} s");
+    }
+}
+
+#[test]
+fn short_delays_between_the_other_brokers_keep_a_broker_in_service() {
+    let mut cluster = Cluster::new(3, 0);
+    for _ in 0..6 {
+        cluster.full = vec![(2, 1), (2, 3)];
+        cluster.run(3);
+        cluster.full.push((1, 3));
+        cluster.run(2);
+    }
+    assert_eq!(cluster.changes, 0);
+}
+
+#[test]
+fn a_busy_line_is_cut_only_once_several_probes_have_failed() {
+    let mut cluster = Cluster::new(3, 0);
+    cluster.trial_rate = FULL_RATE;
+    cluster.full = vec![(1, 2), (3, 1), (2, 3), (3, 2)];
+    cluster.run(12);
+    cluster.full.truncate(2);
+    cluster.cuts = vec![(2, 3)];
+    cluster.run(5);
+    assert_eq!(cluster.nodes[&2].probes.report().stuck, []);
+    assert_eq!(cluster.nodes[&3].probes.report().stuck, []);
+
     cluster.run(10);
-    assert_eq!(cluster.sidelined(), [2]);
+    assert_eq!(cluster.sidelined().len(), 1);
 }
 
 #[test]
