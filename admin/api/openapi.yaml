@@ -164,7 +164,7 @@ paths:
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/DebugFile'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: No such node.}
-        '503': {$ref: '#/components/responses/Rejected', description: 'That node does not answer, or runs an older release.'}
+        '503': {$ref: '#/components/responses/Rejected', description: That node does not answer.}
         default: *rejected
   /cluster/status:
     get:
@@ -860,7 +860,7 @@ paths:
         - {name: state, in: query, schema: {$ref: '#/components/schemas/Trouble'}}
         - {name: has_session, in: query, schema: {type: boolean}}
         - {name: silent_seconds, in: query, schema: {type: integer, minimum: 1}, description: 'Lists instead the connected devices that
-            have not published for this long, in the state `silent`. Excludes `state` and `has_session`, and needs feature level 8.'}
+            have not published for this long, in the state `silent`. Excludes `state` and `has_session`.'}
         - *limit
         - *cursor
       responses: &listTroubledDevices
@@ -1494,7 +1494,6 @@ paths:
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/LinkRewound'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: No such link.}
-        '409': {$ref: '#/components/responses/Rejected', description: The cluster is below feature level 8.}
         default: *rejected
   /links/remove:
     post:
@@ -2774,7 +2773,7 @@ components:
             properties: {configured: {type: object, additionalProperties: {type: string}},
               dynamic: {type: object, additionalProperties: {type: string}}}
         silent_nodes: {type: array, items: {type: integer}}
-        keeps_role_denies: {type: boolean, description: Whether the Denies of a removed user's roles stay with the name.}
+        keeps_role_denies: {type: boolean, description: Always true. The Denies of a removed user's roles stay with the name.}
         removed_with_denies:
           type: object
           additionalProperties: {type: array, items: {type: string}}

@@ -57,7 +57,7 @@ pub use mainstem_broker_mqtt::{
 pub use mainstem_broker_security as security;
 use mainstem_broker_security::{LoginSecrets, Quotas, Security};
 pub use mainstem_log::Chunk;
-pub use mainstem_metadata::{FeatureLevel, Image, Topic};
+pub use mainstem_metadata::{Image, Topic};
 pub use mainstem_sparkplug::route_may_split as sparkplug_route_may_split;
 
 pub use crate::links::{LinkCalls, LinkNode, LinkResponder};

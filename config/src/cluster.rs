@@ -140,11 +140,11 @@ section! {
         /// Whether the controller sidelines a node with a partial failure. The metadata leader's
         /// value applies.
         "mainstem.sideline.enable" => sidelines_nodes: bool = true, Boolean, BOOLEAN;
-        /// The highest feature level that the cluster may rise to. While it holds at 7, release
-        /// 0.7.0 can run again on the same data. Set it on every node before an upgrade. It never
-        /// lowers the level. This release cannot serve below level 7, so lift a lower hold while
-        /// the nodes still run 0.7.0.
-        "mainstem.feature.level.max" => feature_level_max: u16 = 32_767, Int, ints(7, 32_767);
+        /// The highest feature level that the cluster may rise to. While it holds at 8, release
+        /// 0.8.0 can run again on the same data. Set it on every node before an upgrade. It never
+        /// lowers the level. This release cannot serve below level 8, so lift a lower hold while
+        /// the nodes still run 0.8.0.
+        "mainstem.feature.level.max" => feature_level_max: u16 = 32_767, Int, ints(8, 32_767);
     }
     also {}
 }

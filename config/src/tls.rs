@@ -153,8 +153,7 @@ section! {
         "ssl.principal.mapping.rules" => principal_mapping_rules: String = "DEFAULT".to_owned(),
             String, Allowed::Any("RULE:pattern/replacement/[LU] and DEFAULT, separated by commas");
         /// Whether connections between nodes use TLS. `prefer` also accepts nodes without it, for a
-        /// rolling change. Empty: `require` with security, and `off` without `cluster.secret`. Otherwise
-        /// it is `prefer` below feature level 8, and `require` from that level on.
+        /// rolling change. Empty: `require` with security or `cluster.secret`, and otherwise `off`.
         "cluster.tls" => cluster: Option<ClusterTls> = None, String,
             Allowed::OneOf(&["off", "prefer", "require", ""]);
     }
@@ -179,7 +178,8 @@ impl Config {
     }
 
     /// Returns the value of `cluster.tls` with which the node starts. If the key is not set,
-    /// `Prefer` becomes `Require` at feature level 8.
+    /// `Prefer` becomes `Require` at feature level 8, and so before the node serves. Until then, it
+    /// must hear a member of an old release that has no TLS.
     pub fn cluster_tls(&self) -> ClusterTls {
         match self.tls.cluster {
             Some(mode) => mode,

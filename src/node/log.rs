@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use mainstem_config::Config;
 use mainstem_env::MemFs;
 use mainstem_log::{Log, LogError, LogEvent, LogOptions, SyncOverlap};
-use mainstem_metadata::{FeatureLevel, INCARNATION_FILE, Metadata};
+use mainstem_metadata::{INCARNATION_FILE, Metadata};
 use mainstem_record::BrokerId;
 use tokio::sync::mpsc;
 
@@ -44,15 +44,10 @@ pub(super) async fn start_log(
     }
 }
 
-/// Applies the current feature level and `producer.id.expiration.ms` to the log.
+/// Applies the cluster's `producer.id.expiration.ms` to the log.
 pub(super) fn apply_metadata(log: &Log, config: &Config, metadata: &Metadata) {
-    let image = metadata.image();
-    if image.feature_level >= FeatureLevel::V8 {
-        log.allow_dated_points();
-        log.allow_overlapping_syncs();
-    }
-
-    let dynamic = image
+    let dynamic = metadata
+        .image()
         .dynamic_config(BrokerId(config.node_id), "producer.id.expiration.ms")
         .and_then(|text| text.parse().ok());
     log.set_producer_expiry_ms(dynamic.unwrap_or(config.kafka.producer_id_expiration_ms));

@@ -55,7 +55,7 @@ async fn check_and_serve(session: Arc<AdminConnection>, request: Request<Incomin
             let call = Call::new(session, caller, grant, head, body);
             serve(route, call).await.into_response()
         }
-        None => routes::unknown(head.uri.path()).into_response(),
+        None => Rejection::NoRoute.into_response(),
     };
 
     // Any user reaches the handler of a publish, so only a successful publish proves a right.

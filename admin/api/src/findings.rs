@@ -27,7 +27,7 @@ pub(super) struct Findings {
     /// fault belongs in [`advisory`] instead.
     pub(super) degraded: Vec<String>,
     pub(super) advisories: BTreeSet<Advisory>,
-    /// The texts of both lists with their topic names. Absent from the status of a node of 0.7.0.
+    /// The texts of both lists with their topic names. A status leaves out an empty list.
     #[serde(default)]
     pub(super) marked_texts: Vec<TopicText>,
 }

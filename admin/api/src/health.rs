@@ -112,7 +112,7 @@ fn unconfirmed_clock_jump(env: &mainstem_env::Env) -> Option<String> {
     let hours = jump.to_ms.saturating_sub(jump.from_ms) / 3_600_000;
     Some(format!(
         "By the clock, the cluster was off for {hours} h; retention will soon count up to a day of \
-         that time, or all of it below feature level 8, unless the clock is set back"
+         that time, unless the clock is set back"
     ))
 }
 

@@ -56,10 +56,6 @@ pub(super) enum Rejection {
     UnknownMountPoints(BrokerId),
     #[error("no such route; GET /api/v1 lists them")]
     NoRoute,
-    /// The route with this path is served only with the prefix. This is no 404, which a caller may take
-    /// for the answer "none".
-    #[error("no such route; use /api/v1{0}, or the command line of this node's release")]
-    NoPrefix(&'static str),
     #[error("this route takes {0}")]
     Method(&'static str),
     #[error("this route takes Content-Type: application/json")]
@@ -152,7 +148,6 @@ impl Rejection {
             | Self::UnknownHost => StatusCode::FORBIDDEN,
             Self::NoCredentials | Self::Lapsed | Self::Login(_) => StatusCode::UNAUTHORIZED,
             Self::NoRoute | Self::NotFound(_) => StatusCode::NOT_FOUND,
-            Self::NoPrefix(_) => StatusCode::GONE,
             Self::Method(_) => StatusCode::METHOD_NOT_ALLOWED,
             Self::NotJson => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::TooLarge(_) | Self::TooManyValues(_) => StatusCode::PAYLOAD_TOO_LARGE,

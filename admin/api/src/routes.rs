@@ -324,14 +324,6 @@ pub(super) fn find(path: &str, wants_json: bool) -> (Option<&'static Route>, &st
     (if is_index { Some(&INDEX) } else { found }, path)
 }
 
-/// Returns the rejection of a `path` for which [`find`] has no route.
-pub(super) fn unknown(path: &str) -> Rejection {
-    match VERSIONED.iter().find(|route| route.path == path) {
-        Some(route) => Rejection::NoPrefix(route.path),
-        None => Rejection::NoRoute,
-    }
-}
-
 fn index() -> Reply {
     let routes = [&INDEX]
         .into_iter()
@@ -393,8 +385,6 @@ mod tests {
 
         for Route { path, .. } in VERSIONED {
             assert!(find(path, false).0.is_none(), "{path}");
-            let text = unknown(path).to_string();
-            assert!(text.contains(&format!("{PREFIX}{path}")), "{text}");
         }
     }
 }

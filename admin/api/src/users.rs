@@ -143,7 +143,6 @@ pub(super) async fn passwd(mut call: Call) -> Reply {
     let password = new_password(body.password, body.no_password)?;
     let name = body.name;
     let users = security.users();
-    let leaves_connections = !body.no_password && !users.tracks_passwords();
     let caller = &call.caller;
     let roles = body.roles.clone();
     let changed = match body.keep_old_seconds {
@@ -152,11 +151,7 @@ pub(super) async fn passwd(mut call: Call) -> Reply {
     };
     let password = changed.await?;
 
-    let mut warnings = of_names(&security, [], body.roles.iter().flatten());
-    if leaves_connections {
-        let text = "below feature level 8, the connections with the old password stay open";
-        warnings.push(text.to_owned());
-    }
+    let warnings = of_names(&security, [], body.roles.iter().flatten());
     let user = UserChanged { name, password };
     Ok(as_json(&UserSet { user, warnings }))
 }

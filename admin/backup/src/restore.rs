@@ -178,7 +178,7 @@ impl BackupService {
         for command in revocation_commands(catalog, &self.core.image()) {
             metadata.propose(command).await?;
         }
-        for command in commands(catalog, &self.core.image(), self.core.env.wall_ms()) {
+        for command in commands(catalog, self.core.env.wall_ms()) {
             metadata.propose(command).await?;
         }
         for command in schema_commands(catalog, &image) {
@@ -467,7 +467,7 @@ impl BackupService {
             .into_iter()
             .map(|(key, value)| (key.0, value.0));
         if let (Store::Users, Some(users)) = (chunk.store, users) {
-            return users.restore_in(Some(run), backed_up.collect()).await;
+            return users.restore_in(run, backed_up.collect()).await;
         }
 
         let records = backed_up
@@ -570,7 +570,7 @@ fn revocation_commands(catalog: &Catalog, image: &Image) -> Vec<Command> {
 
 /// Returns the commands that restore links, group configs, the routes of first levels, ACLs, quotas
 /// and bans.
-fn commands(catalog: &Catalog, image: &Image, now_ms: i64) -> Vec<Command> {
+fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
     let mut commands: Vec<_> = link_commands(catalog).collect();
     let groups = catalog.group_configs.clone().into_iter();
     commands.extend(groups.map(|(group, set)| Command::AlterGroupConfigs {
@@ -616,9 +616,7 @@ fn commands(catalog: &Catalog, image: &Image, now_ms: i64) -> Vec<Command> {
             }),
     );
 
-    // Below feature level 8, the command would replace a longer ban.
-    let mut bans: Vec<_> = security.bans.clone().into_iter().collect();
-    bans.retain(|(target, until_ms)| !image.security.is_banned_until(target, *until_ms));
+    let bans: Vec<_> = security.bans.clone().into_iter().collect();
     commands.extend(
         bans.chunks(ITEMS_PER_COMMAND)
             .map(|add| Command::AlterBans {

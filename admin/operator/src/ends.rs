@@ -25,9 +25,8 @@ pub(crate) struct Bounds {
     pub(super) stable: Offset,
     /// The high watermark.
     pub(super) end: Offset,
-    /// The size of one copy of the partition's segments on brokers. `None` from a leader of release
-    /// 0.2.0.
-    pub(super) bytes: Option<u64>,
+    /// The size of one copy of the partition's segments on brokers.
+    pub(super) bytes: u64,
 }
 
 /// The start and end offsets of partitions, as reported by the leaders. A partition is missing if
@@ -130,7 +129,7 @@ impl Operator {
                 start: start.min(stable),
                 stable,
                 end: record.shown_end(ends.committed_end.max(start)),
-                bytes: Some(sealed_bytes(record) + active_bytes),
+                bytes: sealed_bytes(record) + active_bytes,
             };
             Some((id, bounds))
         };

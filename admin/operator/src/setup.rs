@@ -15,7 +15,7 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_security::Resource;
 use mainstem_config::topic_keys;
-use mainstem_metadata::{FeatureLevel, Image, MIN_INSYNC_CONFIG, Topic, TopicOrigin};
+use mainstem_metadata::{Image, MIN_INSYNC_CONFIG, Topic, TopicOrigin};
 
 use super::{
     Operator,
@@ -55,8 +55,8 @@ impl Operator {
             nodes,
             silent_nodes,
             configs: image.broker_configs.clone().into_iter().collect(),
-            created_topic_retention_ms: Some(config.mqtt.created_topic_retention_ms),
-            keeps_role_denies: image.feature_level >= FeatureLevel::V8,
+            created_topic_retention_ms: config.mqtt.created_topic_retention_ms,
+            keeps_role_denies: true,
             removed_with_denies: security
                 .map(|enabled| enabled.users().removed_with_denies())
                 .unwrap_or_default(),

@@ -114,7 +114,7 @@ fn partition(image: &Image, id: PartitionId, ends: &Ends) -> Option<Partition> {
         start_offset: bounds.map_or(record.log_start, |bounds| bounds.start).0,
         end_offset: bounds.map(|bounds| bounds.end.0),
         segments: record.segments.len(),
-        size_bytes: bounds.and_then(|bounds| bounds.bytes),
+        size_bytes: bounds.map(|bounds| bounds.bytes),
         sealed_bytes: sealed_bytes(record),
         tiered_bytes: tiered_bytes(record),
     })

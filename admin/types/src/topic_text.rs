@@ -6,7 +6,7 @@
 //! describe every topic.
 //!
 //! A message to another node has each text as a string, and again in an optional list
-//! `marked_texts`. A node of 0.7.0 ignores that list and sends none, so its texts are unmarked.
+//! `marked_texts`.
 
 use std::fmt::{self, Display};
 

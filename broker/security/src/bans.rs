@@ -132,30 +132,23 @@ impl Bans {
             return Err(invalid("the duration of a ban must be above 0"));
         }
 
-        // A longer ban may just have been added at another node.
-        self.core.metadata.barrier().await?;
         let now_ms = self.core.env.wall_ms();
         let asked_until_ms = duration.map(|duration| {
             now_ms.saturating_add(i64::try_from(duration.as_millis()).unwrap_or(i64::MAX))
         });
 
-        // Below feature level 8, the command would replace a longer ban.
-        let mut image = self.core.image();
-        if !image.security.is_banned_until(&target, asked_until_ms) {
-            let command = Command::AlterBans {
-                add: vec![(target.clone(), asked_until_ms)],
-                remove: Vec::new(),
-                now_ms,
-            };
-            self.commit(permit, command).await?;
-            image = self.core.image();
-        }
+        let command = Command::AlterBans {
+            add: vec![(target.clone(), asked_until_ms)],
+            remove: Vec::new(),
+            now_ms,
+        };
+        self.commit(permit, command).await?;
 
         let limit = duration.map(|duration| format!(" for {} s", duration.as_secs()));
         let ban = format!("{target}{}", limit.unwrap_or_default());
         self.audit.changed(caller, "add-ban", &ban);
 
-        let stored = image.security.bans.get(&target).copied();
+        let stored = self.core.image().security.bans.get(&target).copied();
         Ok(Ban {
             target,
             until_ms: stored.unwrap_or(asked_until_ms),

@@ -23,9 +23,6 @@ use super::{
     origin, output,
 };
 
-/// The error of a node of release 0.7.0 for a reset that names its offsets.
-const UNKNOWN_PREVIEWED: &str = "unknown field `previewed`";
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupAction {
     /// List the consumer groups and share groups of all nodes, with their state and lag.
@@ -248,19 +245,6 @@ fn reset_as_planned(
     planned: GroupReset,
 ) -> Result<GroupReset, CommandError> {
     reset.previewed = Some(planned.offsets);
-    match client.post("/api/v1/groups/reset", &reset) {
-        Err(CommandError::Rejected { reason, .. }) if reason.contains(UNKNOWN_PREVIEWED) => {}
-        outcome => return outcome,
-    }
-
-    // An older node cannot be told the offsets, so they must not have moved.
-    let confirmed = serde_json::to_value(reset.previewed.take())?;
-    if serde_json::to_value(try_reset(client, &reset)?.offsets)? != confirmed {
-        return Err(CommandError::rejected(
-            "the offsets have moved since the question, so nothing was reset; give --to an offset \
-             or a time, or upgrade the node",
-        ));
-    }
     client.post("/api/v1/groups/reset", &reset)
 }
 

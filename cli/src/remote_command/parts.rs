@@ -1,9 +1,8 @@
 //! Asks a node only for the parts of records that a command prints, in pages that are bounded by
-//! bytes. An older node sends whole records in pages of a fixed number.
+//! bytes.
 
 use std::cell::Cell;
 
-use hyper::StatusCode;
 use mainstem_admin_types::operator::RECORDS_PAGE_MAX;
 use serde_json::{Value, json};
 
@@ -12,8 +11,7 @@ use super::CommandError;
 /// The value of `parts` for whole records or summaries.
 pub(super) const ALL: &str = "all";
 
-/// The `parts` parameter of a read. `None` for pages of a fixed number, and once the node has turned
-/// out not to know the parameter.
+/// The `parts` parameter of a read. `None` for pages of a fixed number.
 pub(super) struct WantedParts(Cell<Option<&'static str>>);
 
 /// Whether the response to `query` has rows in place of whole records.
@@ -48,11 +46,7 @@ impl WantedParts {
             // A node with 32 bits must be able to parse the limit.
             let mut query = limited(u32::MAX.into());
             query["parts"] = json!(names);
-            match fetch(&query) {
-                // An older node rejects the parameter.
-                Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => self.clear(),
-                page => return page,
-            }
+            return fetch(&query);
         }
 
         fetch(&limited(RECORDS_PAGE_MAX as u64))

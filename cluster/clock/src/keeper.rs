@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use mainstem_env::{Clock, ClockStep, ClockSteps, Env, metric};
-use mainstem_metadata::{CLOCK_STEPS_MAX, Command, Downtime, FeatureLevel, Image, Metadata};
+use mainstem_metadata::{CLOCK_STEPS_MAX, Command, Downtime, Image, Metadata};
 use mainstem_peers::{Peers, Service};
 use prometheus::{Gauge, IntCounter, Registry};
 use tokio::sync::oneshot;
@@ -206,8 +206,7 @@ impl TimekeeperTask {
                 off_seconds = to_ms.saturating_sub(from_ms) / 1000,
                 wait_seconds = wait.as_secs(),
                 "by the clock, the cluster was switched off for a long time; after a wait, retention \
-                 counts up to a day of that time, or all of it below feature level 8, so correct the \
-                 clock now if it is ahead"
+                 counts up to a day of that time, so correct the clock now if it is ahead"
             );
         }
     }
@@ -239,8 +238,7 @@ impl TimekeeperTask {
     async fn record_downtime(&self, started_ms: i64) -> bool {
         let is_missing = || {
             let image = self.metadata.image();
-            image.feature_level >= FeatureLevel::V8
-                && image.clock.downtime_until(started_ms).is_some()
+            image.clock.downtime_until(started_ms).is_some()
         };
         if !is_missing() {
             return true;

@@ -13,7 +13,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The ways in which an operator brings a cluster to [`FeatureLevel::FLOOR`].
-pub(crate) const FLOOR_REMEDY: &str = "upgrade every node to 0.7.0 first and remove a lower \
+pub(crate) const FLOOR_REMEDY: &str = "upgrade every node to 0.8.0 first and remove a lower \
      mainstem.feature.level.max, or stop all nodes and upgrade them together";
 
 /// A set of formats and features. Each level includes all lower ones.
@@ -53,7 +53,7 @@ impl FeatureLevel {
     /// The highest level that this build supports.
     pub const LATEST: Self = Self::V9;
     /// The lowest level at which this build serves, which is that of the last release.
-    pub const FLOOR: Self = Self::V7;
+    pub const FLOOR: Self = Self::V8;
 
     /// The format number of this level's metadata commands and snapshots.
     pub(crate) const fn metadata_format(self) -> u16 {

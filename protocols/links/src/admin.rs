@@ -64,7 +64,6 @@ pub(crate) enum Request {
     Ends(String, Box<LinkSpec>),
     /// Retries or skips set-aside messages.
     SetAside(set_aside::Order),
-    /// Needs feature level 8.
     Rewind(rewind::RewindOrder),
 }
 

@@ -139,7 +139,8 @@ pub(crate) struct Checkpoint {
     /// The offsets below which a rewound link has sent the records before. A partition is listed
     /// until its position is there again. Stored only together with `copies`.
     pub(crate) resent_ends: BTreeMap<PartitionId, Offset>,
-    /// `None` below feature level 8, and for a Kafka link. Stored only together with `copies`.
+    /// `None` for a Kafka link, and if it was written below feature level 8. Stored only together with
+    /// `copies`.
     pub(crate) times: Option<StoredTimes>,
 }
 

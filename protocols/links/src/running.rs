@@ -7,7 +7,7 @@ use mainstem_admin_types::{
     links::{State, Status},
     topic_text::TopicText,
 };
-use mainstem_broker::{Broker, Caller, FeatureLevel};
+use mainstem_broker::{Broker, Caller};
 use mainstem_broker_core::routing::wire::Guard;
 use mainstem_env::Timeline;
 use mainstem_metadata::links::Link;
@@ -482,9 +482,7 @@ impl Running {
             resent_ends,
             times: None,
         };
-        if image.feature_level >= FeatureLevel::V8
-            && matches!(Kind::of(&self.link.spec), Kind::Mqtt)
-        {
+        if matches!(Kind::of(&self.link.spec), Kind::Mqtt) {
             self.observe_time();
             checkpoint.times = Some(self.times.to_store(&image, &checkpoint));
         }

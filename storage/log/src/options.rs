@@ -24,7 +24,7 @@ pub struct LogOptions {
     pub journal_bytes: u64,
     /// The limit on the combined size of all journals. See [`LogOptions::ring_bytes`].
     pub journal_total_bytes_max: u64,
-    /// Whether journal syncs may overlap, once [`crate::Log::allow_overlapping_syncs`] was called.
+    /// Whether journal syncs may overlap.
     pub sync_overlap: SyncOverlap,
     /// The interval between journal syncs while only [`crate::Ack::Unhurried`] appends wait.
     pub journal_linger: Duration,

@@ -3,8 +3,6 @@
 //! ```text
 //! CERTIFICATES call   version, the selection as JSON  ->  version, the node's listing as JSON
 //! ```
-//!
-//! The service needs no feature level, because an older release answers that the service is missing.
 
 use std::sync::{Arc, Weak};
 
@@ -90,9 +88,7 @@ async fn ask(peers: Peers, node: BrokerId, request: Bytes) -> Result<Certificate
     let answer = peers.call_when_free(node, Service::CERTIFICATES, request, ANSWER_WAIT);
     match answer.await {
         Ok(body) => decode(&body).ok_or_else(|| "malformed response body".to_owned()),
-        Err(CallError::NoService) => {
-            Err("the node runs an older release, or is starting".to_owned())
-        }
+        Err(CallError::NoService) => Err("the node is starting".to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }

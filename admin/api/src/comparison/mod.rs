@@ -7,9 +7,6 @@
 //! ```text
 //! SETTINGS call   version, [the known mount points as JSON]  ->  version, the node's report as JSON
 //! ```
-//!
-//! The service needs no feature level. A node of an older release answers that the service is
-//! missing, and is left out like any node that does not report.
 
 mod mount_points;
 mod report;

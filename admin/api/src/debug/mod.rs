@@ -1,8 +1,7 @@
 //! The route behind `mainstem debug bundle`, which returns one file of one node.
 //!
 //! The node that is asked checks the caller, and gets another node's file through
-//! [`Service::DEBUG`]. So one address and one login reach all nodes, regardless of role. The
-//! service needs no feature level, because an older release answers that the service is missing.
+//! [`Service::DEBUG`]. So one address and one login reach all nodes, regardless of role.
 //!
 //! ```text
 //! DEBUG call   version, the file's name as JSON  ->  version, 1 if it is truncated, its text
@@ -87,9 +86,7 @@ pub(super) async fn remote(here: &Started, node: BrokerId, file: File) -> Result
         .call_when_free(node, Service::DEBUG, request.into(), ANSWER_WAIT)
         .await
         .map_err(|error| match error {
-            CallError::NoService => {
-                unavailable("it runs an older release, or is starting or stopping")
-            }
+            CallError::NoService => unavailable("it is starting or stopping"),
             error => unavailable(error),
         })?;
     decode(&answer).ok_or_else(|| unavailable("malformed response body"))

@@ -37,9 +37,7 @@ pub(crate) struct Snapshot {
     /// The earlier lag times from which the trend is measured. Empty if there are none.
     #[serde(default)]
     pub(super) baseline: TopicLagTimes,
-    /// True if the group has had neither a member nor a commit for over 7 days. False from a
-    /// coordinator of release 0.7.0.
-    #[serde(default)]
+    /// True if the group has had neither a member nor a commit for over 7 days.
     pub(super) is_dormant: bool,
 }
 

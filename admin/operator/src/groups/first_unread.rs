@@ -31,9 +31,7 @@ pub(crate) type ReadPosition = (PartitionId, Offset);
 pub(crate) struct Unread {
     #[serde(flatten)]
     pub(super) lag_time: LagTime,
-    /// True if no record is left, but at most transaction markers, aborted records and gaps. False
-    /// from a leader of release 0.7.0.
-    #[serde(default)]
+    /// True if no record is left, but at most transaction markers, aborted records and gaps.
     pub(super) is_empty: bool,
 }
 

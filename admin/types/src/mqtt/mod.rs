@@ -56,8 +56,7 @@ pub const USER_PROPERTIES_MAX: usize = 4096;
 pub struct Selection {
     /// Restricts a listing of MQTT clients or sessions to the client ids with this prefix.
     pub prefix: String,
-    /// Restricts a listing to the client ids that this search finds. A node of release 0.7.0 ignores
-    /// the search, so the asking node applies it again.
+    /// Restricts a listing to the client ids that this search finds.
     #[serde(default)]
     pub search: NameSearch,
     /// Restricts a listing of MQTT clients or sessions to the user with this name. `None` selects

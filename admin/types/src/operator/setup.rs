@@ -20,11 +20,10 @@ pub struct StoredSetup {
     pub silent_nodes: Vec<i32>,
     /// The broker configs that were set for all nodes.
     pub configs: BTreeMap<String, String>,
-    /// This node's `mqtt.created.topic.retention.ms`. `None` from a node of an older release.
-    pub created_topic_retention_ms: Option<i64>,
-    /// Whether the Denies of a removed user's roles stay with the name, as they do from feature
-    /// level 8.
-    #[serde(default)]
+    /// This node's `mqtt.created.topic.retention.ms`.
+    pub created_topic_retention_ms: i64,
+    /// Always true: the Denies of a removed user's roles stay with the name. The command line of
+    /// 0.8.0 reads this key.
     pub keeps_role_denies: bool,
     /// The removed users that keep such a Deny, each with its roles that have one.
     #[serde(default)]

@@ -12,6 +12,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
+use mainstem_log::Sought;
 use mainstem_peers::Service;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 
@@ -67,7 +68,7 @@ impl Routing {
         };
         let ends = partition.ends();
         let from = if partition.may_have_evicted_qos2() {
-            self.offset_in(&partition, self.arrival(since))
+            self.offset_in(&partition, Sought::ArrivedSince(since))
                 .await?
                 .min(ends.committed_end)
         } else {

@@ -17,7 +17,6 @@
 //!
 //! The fields in brackets belong to version 2, which is sent only if those fields carry
 //! information. Each transaction in the answer to question 4 is a producer id and a first offset.
-//! Question 16 needs feature level 8.
 
 use bytes::{Bytes, BytesMut};
 use mainstem_log::{AbortedTransaction, Chunk, Ends};

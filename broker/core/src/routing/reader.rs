@@ -5,7 +5,6 @@ use std::{sync::Arc, time::Duration};
 
 use mainstem_env::BoxFuture;
 use mainstem_log::{Chunk, Ends, Partition, Read, ReadError, Sought, Subscription};
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 use tokio::sync::Notify;
 
@@ -190,15 +189,6 @@ impl Routing {
         Ok(self.leader_ends(id).await?.committed_end)
     }
 
-    /// Returns the criterion for the first record that has arrived at `since` or later. Below
-    /// feature level 8 no record is backdated, and other nodes may not know the criterion.
-    pub(crate) fn arrival(&self, since: TimestampMs) -> Sought {
-        if self.node.image().feature_level < FeatureLevel::V8 {
-            return Sought::AtLeast(since);
-        }
-        Sought::ArrivedSince(since)
-    }
-
     /// Returns the offset of the first record that is new enough, or the committed end if there is
     /// none. Returns `None` if the look-up is not possible now.
     fn offset_at(
@@ -238,7 +228,7 @@ impl Routing {
         id: PartitionId,
         since: TimestampMs,
     ) -> BoxFuture<'_, Option<Offset>> {
-        self.offset_at(id, self.arrival(since))
+        self.offset_at(id, Sought::ArrivedSince(since))
     }
 
     /// Like [`Self::arrived_since`], but always asks the leader.
@@ -247,7 +237,7 @@ impl Routing {
         id: PartitionId,
         since: TimestampMs,
     ) -> BoxFuture<'_, Option<Offset>> {
-        self.seek_at_leader(id, self.arrival(since))
+        self.seek_at_leader(id, Sought::ArrivedSince(since))
     }
 
     /// Like [`Self::leader_arrived_since`], but goes by the timestamps, as Kafka's `ListOffsets`

@@ -212,7 +212,7 @@ impl TopicAdmin {
                 leader: self.node.node_id(),
             };
             let command = command.with_choices(chosen, image.feature_level);
-            let command = super::mqtt::taking_level(command, &image, &new, &config);
+            let command = super::mqtt::taking_level(command, &new, &config);
 
             match self.node.metadata.propose(command).await {
                 Ok(_) => break,

@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use mainstem_config::{MqttAccess, MqttRetained, TopicConfig};
-use mainstem_metadata::{Command, FeatureLevel, Image, PartitionRecord, Topic, TopicOrigin};
+use mainstem_metadata::{Command, Image, PartitionRecord, Topic, TopicOrigin};
 
 use super::{NewTopic, TopicAdmin, TopicError};
 use crate::error_code::ErrorCode;
@@ -33,14 +33,8 @@ pub fn configured_mqtt_access(name: &str, config: &TopicConfig) -> MqttAccess {
 
 /// Makes the `command` that creates `new` take the first level of the topic's name, if the topic is
 /// created explicitly and is open to MQTT.
-pub(super) fn taking_level(
-    command: Command,
-    image: &Image,
-    new: &NewTopic,
-    config: &TopicConfig,
-) -> Command {
-    if image.feature_level < FeatureLevel::V8
-        || new.origin != TopicOrigin::Admin
+pub(super) fn taking_level(command: Command, new: &NewTopic, config: &TopicConfig) -> Command {
+    if new.origin != TopicOrigin::Admin
         || configured_mqtt_access(&new.name, config) == MqttAccess::None
     {
         return command;
@@ -52,10 +46,6 @@ pub(super) fn taking_level(
 /// Checks that a repartition of `topic` could be settled now. The publishers and subscribers of the
 /// topic's other partitions would otherwise wait.
 pub(super) fn check_leaders(image: &Image, topic: &Topic) -> Result<(), TopicError> {
-    if image.feature_level < FeatureLevel::V8 {
-        return Ok(());
-    }
-
     let has_leader = |record: &PartitionRecord| {
         let leader = record
             .active()

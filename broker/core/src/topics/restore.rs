@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
-    ApplyError, Command, FeatureLevel, MIN_INSYNC_CONFIG, ProposeError, RestoredPartition,
-    RestoredSegment, RestoredTopic, TierRecord,
+    ApplyError, Command, MIN_INSYNC_CONFIG, ProposeError, RestoredPartition, RestoredSegment,
+    RestoredTopic, TierRecord,
 };
 use mainstem_record::{LeaderEpoch, Offset};
 
@@ -157,8 +157,7 @@ impl TopicAdmin {
             topic.configs.insert(name, min_insync);
         }
 
-        let has_level_8 = self.node.image().feature_level >= FeatureLevel::V8;
-        let restored_ms = has_level_8.then(|| self.node.env.wall_ms());
+        let restored_ms = Some(self.node.env.wall_ms());
 
         for attempt in 1.. {
             let segments = self.first_segments(count, factor, &Replicas::Count(factor), flush)?;

@@ -89,7 +89,7 @@ impl Router {
         };
         let (level, _) = topic::split_first_level(mqtt_topic);
         if rule == RouteRule::Default
-            && !existing.is_some_and(|topic| self.takes_level(&image, topic))
+            && !existing.is_some_and(|topic| self.takes_level(topic))
             && !image.routes.contains_key(level)
             && self.may_have_overflowed(&image)
         {

@@ -7,8 +7,7 @@
 use mainstem_broker_mqtt_base::PublishError;
 use mainstem_config::MqttAccess;
 use mainstem_metadata::{
-    Command, FeatureLevel, Image, ProposeError, RouteTarget, Topic, TopicOrigin,
-    mqtt_routes::RouteChange,
+    Command, Image, ProposeError, RouteTarget, Topic, TopicOrigin, mqtt_routes::RouteChange,
 };
 use mainstem_record::{PartitionId, PartitionIndex};
 
@@ -52,10 +51,8 @@ impl Router {
     }
 
     /// Whether `own` takes the undecided level of its name, even if that level has overflowed.
-    pub(super) fn takes_level(&self, image: &Image, own: &Topic) -> bool {
-        image.feature_level >= FeatureLevel::V8
-            && own.origin == TopicOrigin::Admin
-            && self.access(own) != MqttAccess::None
+    pub(super) fn takes_level(&self, own: &Topic) -> bool {
+        own.origin == TopicOrigin::Admin && self.access(own) != MqttAccess::None
     }
 
     /// Sends the future publishes of `level` to the Kafka topic of that name, if an operator has
@@ -63,7 +60,7 @@ impl Router {
     async fn move_to_explicit_topic(&self, level: &str) -> Result<bool, PublishError> {
         let image = self.core.image();
         let own = image.topic(level);
-        let Some(own) = own.filter(|own| self.takes_level(&image, own)) else {
+        let Some(own) = own.filter(|own| self.takes_level(own)) else {
             return Ok(false);
         };
 

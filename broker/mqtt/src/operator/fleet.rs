@@ -69,8 +69,6 @@ pub(crate) struct WaitingTotals {
 pub(crate) struct NodeFleet {
     online: usize,
     offline: usize,
-    /// Zero from a node of release 0.7.0.
-    #[serde(default)]
     dormant: usize,
     waiting: Option<FleetWaiting>,
 }

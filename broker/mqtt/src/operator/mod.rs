@@ -176,10 +176,8 @@ impl MqttAdmin {
         Box::pin(async move {
             let range = paging.range()?;
             let limit = range.limit;
-            let search = of.search.clone();
             let answers = self.ask_all(Request::Clients(of, range)).await;
             let mut page = page::merge(answers.of(Answer::into_clients), limit);
-            page.items.retain(|client| search.finds(&client.client_id));
             Ok(page)
         })
     }
@@ -198,12 +196,8 @@ impl MqttAdmin {
         Box::pin(async move {
             let range = paging.range()?;
             let limit = range.limit;
-            let search = of.search.clone();
             let answers = self.ask_all(Request::Sessions(of, range)).await;
             let mut page = page::merge(answers.of(Answer::into_sessions), limit);
-            // A node of release 0.7.0 does not search.
-            page.items
-                .retain(|session| search.finds(&session.client_id));
             let sight = self.sight(caller);
             for session in &mut page.items {
                 sight.hide_will(session);

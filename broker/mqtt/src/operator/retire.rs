@@ -14,7 +14,7 @@ use mainstem_admin_types::{
 use mainstem_broker_core::{Caller, ErrorCode, Principal};
 use mainstem_broker_mapping::User;
 use mainstem_broker_mqtt_base::PublishError;
-use mainstem_broker_security::{AdminError, BanTarget, NewPassword, Security};
+use mainstem_broker_security::{AdminError, BanTarget, Security};
 use mainstem_env::BoxFuture;
 
 use super::{
@@ -23,9 +23,6 @@ use super::{
     sessions::{Scope, SessionAdmin},
 };
 use crate::{incidents::UserKey, session::state::SessionState};
-
-const KEPT_USER_WARNING: &str = "below feature level 8, the stored user loses only its password, so \
-    that the Denies of its roles stay; remove the user once the level has risen";
 
 /// The number of sessions that a node ends at once.
 const ENDINGS_AT_ONCE: usize = 256;
@@ -156,19 +153,8 @@ impl MqttAdmin {
                 });
             }
 
-            // A ban can be lifted, so it does not replace the Denies that a removal would lose.
-            let keeps_user = users.check_denies_stay(name).is_err();
-            if keeps_user {
-                retired.warnings.push(KEPT_USER_WARNING.to_owned());
-            }
-
             if !is_dry_run && retired.unreachable.is_empty() {
-                let outcome = if keeps_user {
-                    let cleared = users.set_password(caller, name, NewPassword::None, None);
-                    cleared.await.map(drop)
-                } else {
-                    users.remove(caller, name).await
-                };
+                let outcome = users.remove(caller, name).await;
                 let failed = "the name is banned, but repeat this to remove its user";
                 retired.was_stored =
                     was_stored(outcome).map_err(|error| explained(failed, &error))?;

@@ -51,7 +51,7 @@ pub(crate) enum Request {
     /// the events after the cursor.
     Trace(Definition, Cursor),
     StopTrace(String),
-    /// Asks a node for the traces that it has. From feature level 8.
+    /// Asks a node for the traces that it has.
     Traces,
     /// Asks a node which of its sessions would get a message.
     Recipients {
@@ -63,8 +63,7 @@ pub(crate) enum Request {
         window_ms: u64,
         limit: usize,
     },
-    /// Asks for the part of `Devices` that is at an address. An older node would ignore a new key
-    /// of `Devices`, and list all its sessions.
+    /// Asks for the part of `Devices` that is at an address.
     DevicesAt(AddressPattern, DeviceSearch),
     /// Cancels delayed messages by id.
     CancelDelayed(Vec<String>),
@@ -79,8 +78,7 @@ pub(crate) enum Request {
     /// Takes or renews the lease of the rebalance with this number.
     RenewRebalance(u32),
     MoveClients(MoveClients),
-    /// Asks a node to end the sessions of a banned user, and to forget the user's incidents. An
-    /// older node rejects the request, and is reported as unreachable.
+    /// Asks a node to end the sessions of a banned user, and to forget the user's incidents.
     Retire {
         name: String,
         is_dry_run: bool,

@@ -7,7 +7,6 @@ use mainstem_admin_types::mqtt::{Site, SiteList, SiteReport, SiteState};
 use mainstem_broker_core::{Caller, gauges::count};
 use mainstem_broker_mapping::User;
 use mainstem_env::{BoxFuture, Timeline, metric};
-use mainstem_metadata::FeatureLevel;
 
 use super::MqttAdmin;
 use crate::session::{
@@ -71,9 +70,6 @@ impl MqttAdmin {
             let core = &self.0.core;
             let owners = &self.0.sessions.sessions.owners;
             let mut notes = Vec::new();
-            if core.image().feature_level < FeatureLevel::V8 {
-                notes.push("sites need feature level 8: upgrade every node first".to_owned());
-            }
 
             let catching_up = Box::pin(owners.apply_all_committed());
             let caught_up = core.env.timeout(CATCH_UP_WAIT, catching_up).await;

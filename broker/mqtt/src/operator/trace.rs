@@ -17,7 +17,7 @@ use mainstem_broker_core::{
 use mainstem_broker_mapping::{presence, topic};
 use mainstem_broker_mqtt_base::is_readable;
 use mainstem_env::BoxFuture;
-use mainstem_metadata::{FeatureLevel, PRESENCE_TOPIC};
+use mainstem_metadata::PRESENCE_TOPIC;
 
 use super::{
     MqttAdmin, check_client_id,
@@ -75,16 +75,13 @@ impl MqttAdmin {
     }
 
     /// Lists the running traces, and the ended ones that can still be read, by their ends, the latest
-    /// first. Below feature level 8, only this node is asked.
+    /// first.
     pub fn traces(&self) -> BoxFuture<'_, TraceList> {
         Box::pin(async move {
             let mut items = self.0.tracer.list();
-            let mut unreachable = Vec::new();
-            if self.0.core.image().feature_level >= FeatureLevel::V8 {
-                let answers = self.ask_all(Request::Traces).await.of(Answer::into_traces);
-                items.extend(answers.answered.into_iter().flat_map(|(_, own)| own));
-                unreachable = answers.unreachable;
-            }
+            let answers = self.ask_all(Request::Traces).await.of(Answer::into_traces);
+            items.extend(answers.answered.into_iter().flat_map(|(_, own)| own));
+            let unreachable = answers.unreachable;
 
             let by_id: BTreeMap<_, _> = items
                 .into_iter()

@@ -44,7 +44,6 @@ impl MqttAdmin {
             let mut topics = UserTopics::default();
             let is_counted = if how.keeps_retained || how.is_dry_run {
                 let id = users.check_remove(caller, name)?;
-                users.check_denies_stay(name)?;
                 let visited = self.visit_retained(name, id, how, &mut topics).await;
                 visited.map_err(|error| {
                     let message = format!("the user is not removed: {error}");

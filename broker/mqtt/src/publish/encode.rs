@@ -8,7 +8,6 @@ use mainstem_broker_mapping::{
 use mainstem_broker_mqtt_base::{Publish, PublishError, Rejection};
 use mainstem_config::UserHeader;
 use mainstem_log::{Ack, Append, Qos2Id};
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{TimestampMs, TimestampType};
 
 use super::{Destination, Publisher};
@@ -81,10 +80,6 @@ impl Publisher {
         arrival: TimestampMs,
     ) -> Option<u64> {
         let origin_ms = properties.origin_ms?;
-        // An older node would take the timestamp for the arrival.
-        if self.core.image().feature_level < FeatureLevel::V8 {
-            return None;
-        }
         let config = self.core.partitions.topic_config(&destination.topic);
         if config.message_timestamp_type == TimestampType::LogAppendTime {
             return None;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::{User, UserId};
-use mainstem_metadata::FeatureLevel;
 
 use super::Rules;
 use crate::types::ConnectError;
@@ -67,11 +66,7 @@ impl Standing {
             return Standing::Own;
         };
 
-        // Below feature level 8, another node may neither release the session nor admit the claim.
-        let is_displaced = || {
-            claimant.is_some_and(|claimant| displaces(client_id, user, claimant))
-                && rules.core.image().feature_level >= FeatureLevel::V8
-        };
+        let is_displaced = || claimant.is_some_and(|claimant| displaces(client_id, user, claimant));
         match standing(user, claimant, || rules.is_removed(user)) {
             Standing::Foreign if rules.allows_user_change => Standing::Own,
             Standing::Foreign if is_displaced() => Standing::Displaced,

@@ -20,7 +20,6 @@ use mainstem_broker_core::{
         InternalTopic, KeyValue, NotReplayed, Position, ReplayRecord, StateLog, code_of,
     },
 };
-use mainstem_metadata::FeatureLevel;
 use mainstem_record::{LeaderEpoch, PartitionId, PartitionIndex};
 use mainstem_sparkplug::Tables;
 
@@ -112,10 +111,7 @@ impl Checkpoints {
         id: PartitionId,
         source: &mut SourceState,
     ) -> Result<(), ErrorCode> {
-        let mut numberings = Vec::from_iter(source.tables.take_numberings());
-        if self.topic.core.image().feature_level < FeatureLevel::V8 {
-            numberings.clear();
-        }
+        let numberings = Vec::from_iter(source.tables.take_numberings());
 
         let mut batch = Vec::new();
         let mut bytes = 0;

@@ -12,7 +12,6 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_mapping::UserId;
 use mainstem_env::BoxFuture;
-use mainstem_metadata::FeatureLevel;
 use uuid::Uuid;
 use zeroize::Zeroizing;
 
@@ -101,7 +100,7 @@ impl Users {
     /// logins are revoked only then.
     ///
     /// # Errors
-    /// Also `InvalidRequest` if the old or the new password is missing, or below feature level 8.
+    /// Also `InvalidRequest` if the old or the new password is missing.
     pub fn set_password_keeping_old<'a>(
         &'a self,
         caller: &'a Caller,
@@ -116,11 +115,6 @@ impl Users {
             until_ms: from_ms + i64::from(seconds.get()) * 1000,
         };
         Box::pin(self.change_password(caller, name, password, roles, Some(period)))
-    }
-
-    /// Whether the feature level lets a change of a password revoke logins, or keep the old password.
-    pub fn tracks_passwords(&self) -> bool {
-        self.0.core.image().feature_level >= FeatureLevel::V8
     }
 
     async fn change_password(
@@ -139,9 +133,6 @@ impl Users {
         let password = self.clear_password(password)?;
         if keep_period.is_some() && password.is_none() {
             return Err(invalid("the old password is kept only beside a new one"));
-        }
-        if keep_period.is_some() && !self.tracks_passwords() {
-            return Err(invalid("keeping the old password needs feature level 8"));
         }
 
         let mut attempts = 1;
@@ -233,18 +224,10 @@ impl Users {
         })
     }
 
-    /// Checks that the Denies of the user's roles can stay with the name after a removal.
-    ///
-    /// # Errors
-    /// `InvalidRequest` if they cannot, because the cluster is below feature level 8.
-    pub fn check_denies_stay(&self, name: &str) -> Result<(), AdminError> {
-        self.store()?.removal(name).map(drop)
-    }
-
     /// Removes a user. The Denies of its roles stay with the name until it is added again.
     ///
     /// # Errors
-    /// `ResourceNotFound` if there is no such user, and the error of [`Self::check_denies_stay`].
+    /// `ResourceNotFound` if there is no such user.
     pub fn remove<'a>(
         &'a self,
         caller: &'a Caller,
@@ -517,19 +500,10 @@ impl Users {
     }
 
     /// Creates the users of a backup from the stored records. A user that already exists stays
-    /// unchanged.
-    pub fn restore(
-        &self,
-        records: Vec<(Vec<u8>, Vec<u8>)>,
-    ) -> BoxFuture<'_, Result<(), AdminError>> {
-        self.restore_in(None, records)
-    }
-
-    /// Like [`Users::restore`]. With `run`, no user is created once that run of a restore has
-    /// finished or was taken over.
+    /// unchanged. No user is created once that `run` of a restore has finished or was taken over.
     pub fn restore_in(
         &self,
-        run: Option<Uuid>,
+        run: Uuid,
         records: Vec<(Vec<u8>, Vec<u8>)>,
     ) -> BoxFuture<'_, Result<(), AdminError>> {
         Box::pin(async move {

@@ -139,19 +139,11 @@ impl Record {
         })
     }
 
-    /// Whether the user has anything that nodes below feature level 8 cannot read.
-    pub(super) fn needs_version_2(&self) -> bool {
+    /// Whether the user has anything that version 1 cannot describe.
+    fn needs_version_2(&self) -> bool {
         self.password_ids() != PasswordIds::default()
             || self.credentials.shares_id
             || self.credentials.rehashed_import.is_some()
-    }
-
-    /// Drops what needs version 2. The current password still logs in.
-    pub(super) fn reduce_to_version_1(&mut self) {
-        self.credentials.id = PasswordId::default();
-        self.credentials.shares_id = false;
-        self.credentials.rehashed_import = None;
-        self.kept = None;
     }
 
     /// Re-encodes a value with `id`, unless the value already has an id.
@@ -305,10 +297,6 @@ mod tests {
                 Box::new(KeptPassword { credentials, period: KeepPeriod { from_ms, until_ms } })
             });
             let record = Record { id: id.map(UserId), credentials, kept, roles };
-
-            let mut reduced = record.clone();
-            reduced.reduce_to_version_1();
-            assert_eq!(reduced.encode()[0], VERSION_1);
 
             let value = record.encode();
             assert_eq!(Record::password_ids_in(&value), Some(record.password_ids()));

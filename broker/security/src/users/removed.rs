@@ -8,17 +8,14 @@
 //! ```text
 //! value of a removed user   u8 128, varint number of roles, and each as text
 //! ```
-//!
-//! The value needs feature level 8. Below that level, a removal that would lift a Deny is rejected.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use mainstem_broker_core::codec::{Reader, Writer};
-use mainstem_metadata::{FeatureLevel, Image};
+use mainstem_metadata::Image;
 
-use super::validate::invalid;
-use crate::{AclFilter, AdminError, Permission};
+use crate::{AclFilter, Permission};
 
 /// The first byte of the value, where the value of a user has its version.
 const REMOVED: u8 = 128;
@@ -49,30 +46,12 @@ pub(super) fn decode(value: &[u8]) -> Option<Vec<String>> {
     reader.rest().is_empty().then_some(roles)
 }
 
-/// Returns the value that removes the user `name`, who has `roles`. `None` is a tombstone.
-///
-/// # Errors
-/// The removal would lift a Deny, because the cluster is below feature level 8.
-pub(super) fn value(
-    image: &Image,
-    name: &str,
-    roles: &[String],
-) -> Result<Option<Bytes>, AdminError> {
+/// Returns the value that removes a user who has `roles`. `None` is a tombstone.
+pub(super) fn value(roles: &[String]) -> Option<Bytes> {
     if roles.is_empty() {
-        return Ok(None);
+        return None;
     }
-    if image.feature_level >= FeatureLevel::V8 {
-        return Ok(Some(encode(roles)));
-    }
-
-    match roles.iter().find(|role| has_deny(image, role)) {
-        None => Ok(None),
-        Some(role) => Err(invalid(format!(
-            "below feature level 8, removing {name} would lift the Denies of Role:{role} for its \
-             certificate or token; use `mainstem user retire`, or first take the role away with \
-             `mainstem user passwd`"
-        ))),
-    }
+    Some(encode(roles))
 }
 
 /// Returns those of the `removed` users that keep a Deny, each with its roles that have one.

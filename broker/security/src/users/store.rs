@@ -12,7 +12,6 @@ use mainstem_broker_core::{
     BrokerError, Core, ErrorCode, calls::Code, coordinator::InternalTopic, core::SecurityError,
     routing::Leader,
 };
-use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{CallError, Service};
 use mainstem_record::PartitionId;
 use uuid::Uuid;
@@ -100,22 +99,19 @@ impl Store {
     ) -> Result<(), AdminError> {
         let next_value = |name: &str, edit: &E| {
             let present = self.local.table.get(name).map(|stored| stored.record);
-            // A stored record of version 2 proves the level, even if this node's image lags.
-            let is_version_2 = present.as_ref().is_some_and(Record::needs_version_2);
             match decide(edit, present)? {
-                Some(record) if is_version_2 => Ok(Some(record.encode())),
-                Some(record) => Ok(Some(self.encode_for_level(record))),
-                None => self.removal(name),
+                Some(record) => Ok(Some(record.encode())),
+                None => Ok(self.removal(name)),
             }
         };
         self.write(None, edits, next_value).await
     }
 
     /// Stores the values that a backup has for each name, except for the names of existing users.
-    /// With `run`, fails once that run of a restore may not write.
+    /// Fails once that `run` of a restore may not write.
     pub(super) async fn restore(
         &self,
-        run: Option<Uuid>,
+        run: Uuid,
         values: &[(String, Vec<u8>)],
     ) -> Result<(), AdminError> {
         let table = &self.local.table;
@@ -128,29 +124,21 @@ impl Store {
                 roles.extend(table.roles(name, None).former);
                 roles.sort_unstable();
                 roles.dedup();
-                return removed::value(&self.core.image(), name, &roles);
+                return Ok(removed::value(&roles));
             }
 
             // A value that does not decode locks the user, as it did in the source cluster.
             let record = Record::decode(value).unwrap_or_default();
-            Ok(Some(self.encode_for_level(Record { id: None, ..record })))
+            Ok(Some(Record { id: None, ..record }.encode()))
         };
-        self.write(run, values, next_value).await
+        self.write(Some(run), values, next_value).await
     }
 
     /// The value that removes a user, and keeps the Denies of its roles with the name.
-    pub(super) fn removal(&self, name: &str) -> NextValue {
+    fn removal(&self, name: &str) -> Option<Bytes> {
         let roles = self.local.table.roles(name, None);
         let roles = [roles.held, roles.former].concat();
-        removed::value(&self.core.image(), name, &roles)
-    }
-
-    /// Encodes a user in a version that every node of the cluster can read.
-    fn encode_for_level(&self, mut record: Record) -> Bytes {
-        if self.core.image().feature_level < FeatureLevel::V8 {
-            record.reduce_to_version_1();
-        }
-        record.encode()
+        removed::value(&roles)
     }
 
     /// Stores the value that `decide` returns for each name and edit.

@@ -66,7 +66,7 @@ async fn a_change_holds_when_it_returns_and_a_name_given_again_is_another_user()
         .await
         .expect("changed");
     assert_eq!((users.id_of("a"), users.roles("a").len()), (Some(id), 2));
-    assert_eq!(users.version() > version, users.tracks_passwords());
+    assert!(users.version() > version);
     assert!(!users.is_removed("a", id) && !users.is_removed("b", UserId(id.0 + 100)));
 
     let version = users.version();

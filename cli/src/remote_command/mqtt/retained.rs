@@ -286,7 +286,6 @@ impl TopicSelection {
         let client = Client::new(options)?;
         let fetch = |(limit, cursor)| {
             let mut query = json!({ "filter": self.filter, "limit": limit, "cursor": cursor });
-            // An older node rejects the key, even without a value.
             if let Some(search) = &self.search {
                 query["search"] = json!(search);
             }

@@ -105,7 +105,6 @@ impl TroubledArguments {
             let mut query = json!({
                 "state": self.state, "prefix": self.prefix, "limit": limit, "cursor": cursor,
             });
-            // An older node rejects these keys, even without a value.
             if let Some(seconds) = self.silent {
                 query["silent_seconds"] = json!(seconds.to_string());
             }

@@ -217,16 +217,9 @@ impl<'a> Planner<'a> {
 
     fn prune_users(&mut self) -> Result<(), CommandError> {
         let Self { file, cluster, .. } = *self;
-        let denied_roles: BTreeSet<_> = cluster
-            .acls
-            .iter()
-            .chain(file.acls.keys())
-            .filter(|acl| acl.permission == Permission::Deny)
-            .filter_map(|acl| acl.principal.strip_prefix("Role:"))
-            .collect();
 
         let mut has_pruned = false;
-        for (name, user) in &cluster.users {
+        for name in cluster.users.keys() {
             if file.users.contains_key(name) || !self.prunes(Kind::Users, name) {
                 continue;
             }
@@ -234,15 +227,6 @@ impl<'a> Planner<'a> {
                 let text =
                     format!("pruning would remove {name}, who runs this command: list that user");
                 return Err(CommandError::rejected(text));
-            }
-            let mut roles = user.roles.iter();
-            if !cluster.stored.keeps_role_denies
-                && let Some(role) = roles.find(|role| denied_roles.contains(role.as_str()))
-            {
-                return Err(CommandError::rejected(format!(
-                    "below feature level 8, pruning the user {name} would lift a Deny of Role:{role} for \
-                     its certificate or token: keep the user in the file, or run `mainstem user retire` first"
-                )));
             }
 
             self.request(

@@ -8,7 +8,6 @@ use mainstem_admin_types::{
     security::{Ban, BanKind, EntityQuotas, Rule, User},
 };
 use mainstem_broker::security::{Acl, Permission, QuotaEntity};
-use mainstem_config::MqttConfig;
 use mainstem_metadata::mqtt_routes::RoutePattern;
 use serde_json::json;
 
@@ -124,10 +123,7 @@ impl Cluster {
 
     /// Returns the `retention.ms` that the broker would now choose for a new topic of MQTT.
     pub(super) fn mqtt_retention(&self) -> String {
-        self.stored
-            .created_topic_retention_ms
-            .unwrap_or_else(|| MqttConfig::default().created_topic_retention_ms)
-            .to_string()
+        self.stored.created_topic_retention_ms.to_string()
     }
 
     pub(super) fn has_security(&self) -> bool {

@@ -7,7 +7,6 @@ use std::{
 };
 
 use clap::Args;
-use hyper::StatusCode;
 use mainstem_admin_types::{
     operator::{Origin, RecordPage, SearchPage, Unavailable},
     rows::{Row, RowPage},
@@ -317,11 +316,7 @@ impl ConsumeArguments {
         if starts_at_time && !ends_at_time {
             let mut seeking = query.clone();
             seeking["seek"] = json!("true");
-            match self.request(client, &seeking, format) {
-                // An older node always seeks, and rejects the parameter.
-                Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => {}
-                page => return page,
-            }
+            return self.request(client, &seeking, format);
         }
 
         self.request(client, query, format)

@@ -488,7 +488,7 @@ impl Command {
     }
 
     /// The lowest level whose nodes can read this command. Every variant is named, since a wildcard
-    /// would send a forgotten command to old nodes. Levels 1 to 7 are released and get no new ones.
+    /// would send a forgotten command to old nodes. Levels 1 to 8 are released and get no new ones.
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),

@@ -165,13 +165,13 @@ mod tests {
 
     #[test]
     fn a_new_command_opens_a_new_feature_level() {
-        const RELEASED_COMMANDS: usize = 68;
+        const RELEASED_COMMANDS: usize = 71;
         // The error lists every variant.
         let error = serde_json::from_str::<Command>(r#""Unheard""#).expect_err("no such command");
         let commands = error.to_string().split("`, `").count();
         assert!(
-            commands == RELEASED_COMMANDS || crate::FeatureLevel::LATEST > crate::FeatureLevel::V7,
-            "level 7 is released, and its nodes cannot read a new command: {error}"
+            commands == RELEASED_COMMANDS || crate::FeatureLevel::LATEST > crate::FeatureLevel::V8,
+            "level 8 is released, and its nodes cannot read a new command: {error}"
         );
     }
 

@@ -244,7 +244,7 @@ impl Host {
             end,
             bytes: info.bytes,
             max_timestamp: info.max_timestamp,
-            stored_ms: self.stored_ms(&hosted),
+            stored_ms: hosted.log().last_write_ms(),
             digest: info.digest,
         })
     }

@@ -20,8 +20,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use mainstem_env::BoxFuture;
 use mainstem_log::PartitionError;
 use mainstem_metadata::{
-    Applied, ApplyError, Command, FeatureLevel, Image, NextSegment, ProposeError, Rule,
-    SealAndOpen, SegmentRecord, Sideline,
+    Applied, ApplyError, Command, Image, NextSegment, ProposeError, Rule, SealAndOpen,
+    SegmentRecord, Sideline,
 };
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 use uuid::Uuid;
@@ -297,7 +297,7 @@ impl Host {
                 return Err(error.into());
             }
         };
-        let stored_ms = self.stored_ms(hosted);
+        let stored_ms = hosted.log().last_write_ms();
         hosted.state.lock().frozen = Some(PlannedSeal {
             info,
             stored_ms,
@@ -321,14 +321,6 @@ impl Host {
                 Err(rejected)
             }
         }
-    }
-
-    /// Returns the time of the last write to a frozen segment, if a seal may record that time.
-    pub(super) fn stored_ms(&self, hosted: &Hosted) -> Option<i64> {
-        if self.image().feature_level < FeatureLevel::V8 {
-            return None;
-        }
-        hosted.log().last_write_ms()
     }
 
     /// Chooses the replicas, the ISR and the leader of the segment after `open`.

@@ -15,7 +15,7 @@ use crate::machine::FenceAnswer;
 
 const FENCED: u8 = 4;
 const DIGESTS: u8 = 5;
-/// Like [`DIGESTS`], with [`DigestOf::stored_ms`] after each digest. From feature level 8.
+/// Like [`DIGESTS`], with [`DigestOf::stored_ms`] after each digest.
 const DATED_DIGESTS: u8 = 16;
 
 /// The tag of a fenced segment, which no [`Unfenced`] has.
@@ -117,7 +117,7 @@ pub struct DigestOf {
     pub bytes: u64,
     /// The highest timestamp of the batches up to `end`, or [`TimestampMs::NONE`] if there is none.
     pub max_timestamp: TimestampMs,
-    /// The time of the replica's last write to the segment. `None` below feature level 8.
+    /// The time of the replica's last write to the segment.
     pub stored_ms: Option<i64>,
     /// The digest, as in [`mainstem_log::SealInfo`].
     pub digest: u128,

@@ -4,7 +4,7 @@ use mainstem_admin_types::{
     common::Error,
     links::{ResendCounts, Rewound},
 };
-use mainstem_broker::{Caller, FeatureLevel};
+use mainstem_broker::Caller;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::links::Link;
 use mainstem_record::TimestampMs;
@@ -110,10 +110,6 @@ impl Links {
             if Kind::of(&link.spec) != Kind::Mqtt || link.spec.out.is_empty() {
                 let text = "only an MQTT link with --out can be rewound";
                 return Err(Error::Invalid(text.to_owned()));
-            }
-            if image.feature_level < FeatureLevel::V8 {
-                let text = "a rewind needs feature level 8: upgrade every node first";
-                return Err(Error::Conflict(text.to_owned()));
             }
 
             let order = RewindOrder {

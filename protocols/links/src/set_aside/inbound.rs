@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use mainstem_admin_types::links::SetAsideTopic;
-use mainstem_broker::{FeatureLevel, LinkNode};
+use mainstem_broker::LinkNode;
 use mainstem_metadata::links::Link;
 use mainstem_record::Offset;
 use parking_lot::Mutex;
@@ -75,7 +75,6 @@ struct PendingMessage {
 pub(crate) enum NotSetAside {
     /// The link has `--on-reject block`.
     Blocks,
-    FeatureLevel,
     TooLarge,
     NoRoom,
 }
@@ -93,7 +92,6 @@ impl NotSetAside {
     pub(crate) fn explain(self, reason: &str) -> String {
         let obstacle = match self {
             Self::Blocks => return reason.to_owned(),
-            Self::FeatureLevel => "inbound messages are set aside only from feature level 8",
             Self::TooLarge => "it is too large to be set aside",
             Self::NoRoom => {
                 "it cannot be set aside within mainstem.link.set.aside.max.bytes; make room with \
@@ -142,10 +140,6 @@ impl InboundSetAside {
         Key { link_id, number }
     }
 
-    fn has_feature_level(&self) -> bool {
-        self.node.image().feature_level >= FeatureLevel::V8
-    }
-
     /// Waits for the other writer, and loads the index if necessary.
     pub(crate) async fn writer(&self) -> Result<InboundWriter<'_>, Failure> {
         let mut is_index_current = self.is_index_current.lock().await;
@@ -167,7 +161,7 @@ impl InboundSetAside {
         let spec = &self.link.spec;
         let may_have_any =
             (spec::sets_aside(spec) && !spec.inbound.is_empty()) || self.link.revision > 0;
-        if !may_have_any || !self.has_feature_level() || !self.store.exists() {
+        if !may_have_any || !self.store.exists() {
             return Ok(());
         }
 
@@ -329,9 +323,6 @@ impl InboundWriter<'_> {
         let set_aside = self.set_aside;
         if !spec::sets_aside(&set_aside.link.spec) && !self.holds(&message.order_key) {
             return Err(NotSetAside::Blocks);
-        }
-        if !set_aside.has_feature_level() {
-            return Err(NotSetAside::FeatureLevel);
         }
 
         let value = inbound_records::encode(&message, reason);

@@ -10,7 +10,7 @@ use std::{
     path::Path,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -40,9 +40,7 @@ const TRIALS_TIMEOUT: Duration = Duration::from_millis(250);
 /// The overlap of a node's journal records, which all shards share.
 #[derive(Debug)]
 pub(crate) struct Overlap {
-    suits_disk: bool,
-    /// True once no release that expects one record in flight can open the log.
-    is_allowed: AtomicBool,
+    is_enabled: bool,
     in_flight: AtomicUsize,
 }
 
@@ -52,9 +50,9 @@ pub(super) struct InFlight(Arc<Overlap>);
 // === impl Overlap ===
 
 impl Overlap {
-    /// Makes the choice for the log's disk. No record overlaps before [`Overlap::allow`].
+    /// Makes the choice for the log's disk.
     pub(crate) async fn choose(env: &Env, options: &LogOptions) -> Self {
-        let suits_disk = match options.sync_overlap {
+        let is_enabled = match options.sync_overlap {
             SyncOverlap::Never => false,
             SyncOverlap::Always => true,
             SyncOverlap::IfFaster if options.ring_bytes() == 0 => false,
@@ -63,27 +61,23 @@ impl Overlap {
                 false
             }),
         };
+        if is_enabled {
+            tracing::info!("the disk serves several syncs at once, so journal syncs will overlap");
+        }
 
         Self {
-            suits_disk,
-            is_allowed: AtomicBool::new(false),
+            is_enabled,
             in_flight: AtomicUsize::new(0),
         }
     }
 
-    pub(crate) fn allow(&self) {
-        if self.suits_disk && !self.is_allowed.swap(true, Ordering::Relaxed) {
-            tracing::info!("the disk serves several syncs at once, so journal syncs will overlap");
-        }
-    }
-
     pub(crate) fn is_enabled(&self) -> bool {
-        self.suits_disk && self.is_allowed.load(Ordering::Relaxed)
+        self.is_enabled
     }
 
     /// Returns true if a shard with a record in flight may begin another.
     pub(super) fn has_room(&self) -> bool {
-        self.is_enabled() && self.in_flight.load(Ordering::Relaxed) < IN_FLIGHT_MAX
+        self.is_enabled && self.in_flight.load(Ordering::Relaxed) < IN_FLIGHT_MAX
     }
 
     pub(super) fn begin(self: &Arc<Self>) -> InFlight {
@@ -221,8 +215,6 @@ mod tests {
 
             let overlap = Overlap::choose(&env, &options).await;
             assert!(fs.files(".tmp").is_empty());
-            assert!(!overlap.has_room());
-            overlap.allow();
             overlap.has_room()
         })
     }

@@ -168,7 +168,6 @@ impl Log {
             damages: Arc::new(Damages::new(metrics.damaged_segments.clone())),
             checkpoint: checkpoint.clone(),
             producer_expiry: ProducerExpiry::new(env.clock.clone(), expiry_ms(&options)),
-            dates_points: Arc::default(),
             overlap: Arc::new(overlap),
             env,
             options,
@@ -248,18 +247,6 @@ impl Log {
     /// retry of a will relies.
     pub fn set_producer_expiry_ms(&self, expiry_ms: i64) {
         self.inner.tools.producer_expiry.set(expiry_ms);
-    }
-
-    /// Lets the log write the time of a segment's last write into recovery points, so that
-    /// [`Partition::last_write_ms`] survives a restart.
-    pub fn allow_dated_points(&self) {
-        self.inner.tools.dates_points.store(true, Ordering::Relaxed);
-    }
-
-    /// Lets journal syncs overlap as [`LogOptions::sync_overlap`] says. After a power cut, releases
-    /// up to 0.7.0 would replay such a journal past a missing record.
-    pub fn allow_overlapping_syncs(&self) {
-        self.inner.tools.overlap.allow();
     }
 
     /// Returns the indexes and caches for reads that select records by label.

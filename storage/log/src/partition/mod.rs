@@ -32,10 +32,7 @@ mod time;
 pub(crate) mod transactions;
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -93,8 +90,6 @@ pub(crate) struct Tools {
     /// Limits the threads that read files, since syncs need threads from the same pool.
     pub(crate) readers: Arc<Semaphore>,
     pub(crate) producer_expiry: ProducerExpiry,
-    /// True once recovery points may have the time of the last write.
-    pub(crate) dates_points: Arc<AtomicBool>,
     pub(crate) overlap: Arc<Overlap>,
 }
 

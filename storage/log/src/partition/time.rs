@@ -35,7 +35,6 @@ pub enum Sought {
     /// The first record with a timestamp of at least this value.
     AtLeast(TimestampMs),
     /// As [`Sought::AtLeast`], but a backdated record counts with its arrival, also in the result.
-    /// Other nodes know this from feature level 8.
     ArrivedSince(TimestampMs),
     /// The record with the highest timestamp. Among equal timestamps, the first record.
     Highest,

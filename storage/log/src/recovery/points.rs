@@ -59,8 +59,8 @@ pub(crate) struct PointDraft {
     pub(crate) entries: usize,
     /// The lowest and the highest timestamp.
     pub(crate) time_range: (i64, i64),
-    /// The time of the last write. `None` while points may not have it.
-    pub(crate) written_wall_ms: Option<i64>,
+    /// The time of the last write.
+    pub(crate) written_wall_ms: i64,
     pub(crate) digest: Digest,
     pub(crate) dedupe: ProducerState,
 }

@@ -16,10 +16,7 @@ pub(crate) mod writer;
 
 use std::{
     future::pending,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -96,8 +93,6 @@ pub(crate) struct ShardCore {
     pub(crate) syncs: SyncQueue,
     pub(crate) intervals: IntervalTimers,
     pub(crate) points: RecoveryPoints,
-    /// See [`Tools::dates_points`].
-    pub(crate) dates_points: Arc<AtomicBool>,
     pub(crate) checkpoint: Arc<Checkpoint>,
     /// `None` until the journal is created.
     pub(crate) journal: Option<Journal>,
@@ -168,7 +163,6 @@ impl ShardCore {
             metrics,
             alarm,
             producer_expiry,
-            dates_points,
             overlap,
             ..
         } = tools.clone();
@@ -198,7 +192,6 @@ impl ShardCore {
             syncs: SyncQueue::default(),
             intervals: IntervalTimers::default(),
             points,
-            dates_points,
             checkpoint,
             journal: None,
             overlap,

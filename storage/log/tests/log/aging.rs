@@ -152,7 +152,6 @@ fn last_write_of_an_active_segment_with_old_timestamps_survives_restarts() {
     run(5, |world| async move {
         let env = world.process(&world.disk(), 1).env;
         let (log, partition) = open(&env, spec(Flush::Always)).await;
-        log.allow_dated_points();
         let written = write(&env, &partition, [5, 6]).await;
         log.close().await.unwrap();
 

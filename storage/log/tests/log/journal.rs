@@ -174,7 +174,6 @@ async fn live(
         .then(|| Crash::after(&fs, dice.below(60), &mut dice.clone()));
     let started = Log::start(process.env.clone(), options, &registry).await;
     let (log, mut events) = started.unwrap();
-    log.allow_overlapping_syncs();
     let partitions = open(&log, flush).await;
     if let Ok(event) = events.try_recv() {
         panic!("a crash does no harm below a synced point: {event:?}");

@@ -25,18 +25,18 @@ struct Rig {
     partition: Partition,
     /// The number of records that were acknowledged before the test.
     synced: i64,
-    log: Log,
+    _log: Log,
 }
 
 impl Rig {
-    async fn start() -> Self {
+    async fn start(sync_overlap: SyncOverlap) -> Self {
         let fs = SimFs::new();
         let gated = GateFs::over(fs.clone());
         let gate = gated.gate.clone();
         let env = Env::real().with_fs(Arc::new(gated));
         let options = LogOptions {
             shards: 1,
-            sync_overlap: SyncOverlap::Always,
+            sync_overlap,
             // Nothing else syncs the segment.
             open_files_max: 64,
             recovery_point_bytes: 1 << 20,
@@ -61,14 +61,8 @@ impl Rig {
             gate,
             partition,
             synced,
-            log,
+            _log: log,
         }
-    }
-
-    async fn overlapping() -> Self {
-        let rig = Self::start().await;
-        rig.log.allow_overlapping_syncs();
-        rig
     }
 
     async fn append(&self, value: &str) -> AppendTicket {
@@ -113,7 +107,7 @@ impl Rig {
 #[test]
 fn appends_get_their_own_syncs_up_to_a_limit() {
     two_workers().block_on(async {
-        let rig = Rig::overlapping().await;
+        let rig = Rig::start(SyncOverlap::Always).await;
         rig.gate.close(Stalled::Syncs, vec![".ring".to_owned()]);
         let mut tickets = Vec::new();
         for count in 1..=4 {
@@ -133,9 +127,9 @@ fn appends_get_their_own_syncs_up_to_a_limit() {
 }
 
 #[test]
-fn no_sync_overlaps_before_the_owner_allows_it() {
+fn no_sync_overlaps_unless_the_options_allow_it() {
     two_workers().block_on(async {
-        let rig = Rig::start().await;
+        let rig = Rig::start(SyncOverlap::Never).await;
         // After this append, the shard leaves its syncs to the journal's thread.
         let unsynced = Append::Batch {
             batch: batch(&["a"]),
@@ -159,7 +153,7 @@ fn no_sync_overlaps_before_the_owner_allows_it() {
 #[test]
 fn finished_sync_waits_for_an_earlier_one() {
     two_workers().block_on(async {
-        let rig = Rig::overlapping().await;
+        let rig = Rig::start(SyncOverlap::Always).await;
         let held = rig.append_held(Stalled::Writes).await;
         let mut later = rig.append_synced().await;
         rig.assert_waits(&mut later).await;
@@ -173,7 +167,7 @@ fn finished_sync_waits_for_an_earlier_one() {
 #[test]
 fn later_sync_does_not_take_the_error_of_an_earlier_record() {
     two_workers().block_on(async {
-        let rig = Rig::overlapping().await;
+        let rig = Rig::start(SyncOverlap::Always).await;
         let held = rig.append_held(Stalled::Syncs).await;
         // This sync meets the pages of both records, and loses them.
         rig.fail_syncs(true);
@@ -189,7 +183,7 @@ fn later_sync_does_not_take_the_error_of_an_earlier_record() {
 #[test]
 fn successful_sync_counts_for_nothing_after_an_earlier_one_has_failed() {
     two_workers().block_on(async {
-        let rig = Rig::overlapping().await;
+        let rig = Rig::start(SyncOverlap::Always).await;
         let held = rig.append_held(Stalled::Writes).await;
         let later = rig.append_synced().await;
         rig.fail_syncs(true);
@@ -223,7 +217,7 @@ async fn assert_replays_only_what_was_acknowledged(rig: &Rig, left: SimFs) {
 #[test]
 fn replay_ignores_the_records_after_a_missing_one() {
     two_workers().block_on(async {
-        let rig = Rig::overlapping().await;
+        let rig = Rig::start(SyncOverlap::Always).await;
         let _held = rig.append_held(Stalled::Writes).await;
         let _later = rig.append_synced().await;
         let left = rig.fs.process_death();
@@ -236,7 +230,7 @@ fn replay_ignores_the_records_after_a_missing_one() {
 #[test]
 fn replay_ignores_the_records_after_a_torn_one() {
     two_workers().block_on(async {
-        let rig = Rig::overlapping().await;
+        let rig = Rig::start(SyncOverlap::Always).await;
         let _held = rig.append_held(Stalled::Syncs).await;
         let _later = rig.append_synced().await;
         let left = rig.fs.process_death();

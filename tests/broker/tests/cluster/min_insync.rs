@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mainstem_broker::{AlterOp, Broker, ConfigResource, ErrorCode, NewTopicRequest};
-use mainstem_metadata::{Command, FeatureLevel, NewSegment, SegmentFlush};
+use mainstem_metadata::{Command, NewSegment, SegmentFlush};
 use mainstem_record::{BrokerId, PartitionId, SegmentId};
 use mainstem_simulation::run;
 
@@ -150,27 +150,23 @@ fn one_in_the_configuration_file_counts_as_set() {
 }
 
 #[test]
-fn only_a_higher_value_of_the_cluster_replaces_the_choice_from_level_8() {
-    let held: super::node::Flags = &[("mainstem.feature.level.max", "7")];
-    for (flags, level, raised) in [(held, FeatureLevel::V7, 2), (&[], FeatureLevel::V8, 3)] {
-        run(17, move |world| async move {
-            let cluster = Cluster::start_with(world, flags).await;
-            let any = &cluster.nodes[&2].broker;
-            cluster.env.sleep(CHECKS).await;
-            assert_eq!(any.image().feature_level.min(FeatureLevel::V8), level);
-            create(any, "t", 3).await;
+fn only_a_higher_value_of_the_cluster_replaces_the_choice() {
+    run(17, |world| async move {
+        let cluster = Cluster::start(world).await;
+        let any = &cluster.nodes[&2].broker;
+        cluster.env.sleep(CHECKS).await;
+        create(any, "t", 3).await;
 
-            alter(any, all_brokers(), Some("1")).await;
-            assert_eq!(min_insync(any, "t"), 2);
-            alter(any, all_brokers(), Some("3")).await;
-            assert_eq!(min_insync(any, "t"), raised);
-            assert_eq!(min_insync(any, "__consumer_offsets"), 2);
+        alter(any, all_brokers(), Some("1")).await;
+        assert_eq!(min_insync(any, "t"), 2);
+        alter(any, all_brokers(), Some("3")).await;
+        assert_eq!(min_insync(any, "t"), 3);
+        assert_eq!(min_insync(any, "__consumer_offsets"), 2);
 
-            alter(any, all_brokers(), None).await;
-            cluster.env.sleep(CHECKS).await;
-            assert_eq!(min_insync(any, "t"), 2);
-        });
-    }
+        alter(any, all_brokers(), None).await;
+        cluster.env.sleep(CHECKS).await;
+        assert_eq!(min_insync(any, "t"), 2);
+    });
 }
 
 #[test]

@@ -130,7 +130,7 @@ fn run_that_was_taken_over_creates_no_user() {
         let users = broker.security().expect("enabled").users();
         for (run, is_current) in [(old.run, false), (new.run, true)] {
             let records = vec![(b"\0late".to_vec(), Vec::new())];
-            let restored = users.restore_in(Some(run), records).await;
+            let restored = users.restore_in(run, records).await;
             assert_eq!(restored.is_ok(), is_current);
             assert_eq!(users.get("late").is_some(), is_current);
         }

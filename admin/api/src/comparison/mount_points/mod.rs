@@ -51,8 +51,8 @@ pub(super) struct NodeMountPoints {
     /// none, because it is joining.
     incarnation: Option<Incarnation>,
     templates: BTreeSet<String>,
-    /// True if the node may have a mount point that `templates` lacks. Only a node of 0.7.0 sets
-    /// this, for a node of 0.6.0 that it has heard, and it requires the key.
+    /// True if the node may have a mount point that `templates` lacks. A node of 0.8.0 requires
+    /// the key, and may pass on such an entry that it has heard from an older release.
     has_others: bool,
 }
 

@@ -6,8 +6,7 @@
 //! keep the rest of the disk.
 //!
 //! Each broker judges its own disk, as a leader and as a follower. It records its held topics in the
-//! metadata, where the leaders of its partitions find them. Below feature level 8, only a leader's
-//! disk counts.
+//! metadata, where the leaders of its partitions find them.
 //!
 //! A flood can fill a small disk between two timer ticks. So the disk is also checked whenever the
 //! log has grown by a small part of it, and the log itself rejects the append that finds the disk
@@ -22,7 +21,7 @@ use std::{
 
 use mainstem_admin_types::topic_text::TopicText;
 use mainstem_log::SegmentInfo;
-use mainstem_metadata::{Command, FeatureLevel, Image, PartitionRecord, Topic};
+use mainstem_metadata::{Command, Image, PartitionRecord, Topic};
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex, TopicId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -154,8 +153,7 @@ async fn report_holds(maintenance: Arc<Maintenance>) {
             let member = node.me();
             let image = node.image();
             let recorded = image.brokers.get(&member.broker);
-            let is_wanted = image.feature_level >= FeatureLevel::V8
-                && image.brokers.len() > 1
+            let is_wanted = image.brokers.len() > 1
                 && image.is_current(member)
                 && recorded.is_some_and(|broker| broker.held_topics != topics);
             drop(image);

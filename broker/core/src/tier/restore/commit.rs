@@ -3,8 +3,7 @@
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use mainstem_admin_types::{tier::TopicOutcome, topic_text::TopicText};
 use mainstem_metadata::{
-    Command, FeatureLevel, Hole, Image, ManifestRef, RestoredTopic, TIER_HOLES_MAX, TierRecord,
-    Topic,
+    Command, Hole, Image, ManifestRef, RestoredTopic, TIER_HOLES_MAX, TierRecord, Topic,
     mqtt_routes::{MqttRoute, RouteChange, restore_order, topics_digest},
 };
 use mainstem_record::{Offset, TopicId};
@@ -256,7 +255,7 @@ impl Restore {
 
     async fn restore_repartitions(&self, topic: &StoredTopic) -> Result<(), RestoreError> {
         let ends = &topic.details.repartitions;
-        if ends.is_empty() || self.core.image().feature_level < FeatureLevel::V8 {
+        if ends.is_empty() {
             return Ok(());
         }
 
@@ -494,7 +493,7 @@ impl Restore {
 #[cfg(test)]
 mod tests {
     use mainstem_metadata::{
-        TopicOrigin,
+        FeatureLevel, TopicOrigin,
         mqtt_routes::{Boundary, RoutePattern},
     };
     use mainstem_record::{LeaderEpoch, PartitionId, PartitionIndex};

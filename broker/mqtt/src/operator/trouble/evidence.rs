@@ -27,7 +27,7 @@ pub(crate) struct Evidence {
     pub(super) offline_since_ms: Option<i64>,
     /// The disconnects, newest first.
     pub(super) ends: Vec<ConnectionEnd>,
-    /// Details of the early losses among `ends`, in any order. An older node reports none.
+    /// Details of the early losses among `ends`, in any order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) early_losses: Vec<EarlyLoss>,
     /// The last noted loss, which may come from presence, and may repeat one of `ends`.
@@ -45,7 +45,7 @@ pub(crate) struct Evidence {
     /// the last such publish of any connection.
     #[serde(default)]
     pub(super) failure: Option<FailedPublish>,
-    /// The activity of the present and the remembered connections. An older node reports none.
+    /// The activity of the present and the remembered connections.
     #[serde(default)]
     pub(super) activity: Option<Activity>,
     /// The session's subscriptions. Empty unless the request is for a diagnosis.

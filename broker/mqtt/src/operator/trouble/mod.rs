@@ -137,8 +137,7 @@ impl MqttAdmin {
     /// Lists the troubled devices by client id, including the devices that have no session.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a bad limit or cursor, or [`Error::Unavailable`] for silent devices
-    /// below feature level 8.
+    /// [`Error::Invalid`] for a bad limit or cursor.
     pub fn troubled<'a>(
         &'a self,
         caller: &'a Caller,

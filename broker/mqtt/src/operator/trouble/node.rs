@@ -24,8 +24,7 @@ pub(crate) enum TroubleRequest {
         prefix: String,
         range: Range,
     },
-    /// Asks for a page of the connected clients that may have been silent since a wall time. Needs
-    /// feature level 8.
+    /// Asks for a page of the connected clients that may have been silent since a wall time.
     SilentSuspects {
         since_ms: i64,
         prefix: String,
@@ -63,11 +62,9 @@ pub(crate) struct NodeTotals {
     pub(super) takeovers: usize,
     /// The states whose suspects the node has partly evicted.
     pub(super) incomplete: Vec<DeviceState>,
-    /// The time for which the node has noted incidents. Zero from a node of release 0.7.0.
-    #[serde(default)]
+    /// The time for which the node has noted incidents.
     pub(super) noted_ms: i64,
     /// The time for which the node's partitions of `mqtt.presence` are known to have recorded losses.
-    #[serde(default)]
     pub(super) presence_ms: i64,
 }
 

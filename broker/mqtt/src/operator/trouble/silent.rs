@@ -11,7 +11,6 @@ use mainstem_admin_types::{
     mqtt::{DeviceState, DeviceVerdict, TroubleSelection, TroubledDevice},
 };
 use mainstem_broker_core::query::page::{Collector, Paging, Range, Scan};
-use mainstem_metadata::FeatureLevel;
 
 use super::{
     SUSPECTS_PER_PAGE, cut_to_limit,
@@ -85,11 +84,6 @@ impl MqttAdmin {
         paging: &Paging,
     ) -> Result<Page<TroubledDevice>, Error> {
         let core = &self.0.core;
-        if core.image().feature_level < FeatureLevel::V8 {
-            let text = "silent devices are not listed until the whole cluster is upgraded";
-            return Err(Error::Unavailable(text.to_owned()));
-        }
-
         let since_ms = core.env.wall_ms() - i64::from(seconds) * 1000;
         let mut range = paging.range()?;
         range.limit = SUSPECTS_PER_PAGE;

@@ -2,13 +2,12 @@
 
 use mainstem_admin_types::mqtt::{SITE_REPORT_BYTES_MAX, SiteReport};
 use mainstem_broker_mqtt_base::Rejection;
-use mainstem_metadata::FeatureLevel;
 
 use super::handle::Session;
 use crate::session::records::site::SiteRecord;
 
 impl Session {
-    /// Takes the payload of a link's report. Below feature level 8 the report is ignored.
+    /// Takes the payload of a link's report.
     ///
     /// # Errors
     /// The report is too large or malformed, or the cluster has too many sites for another.
@@ -18,18 +17,13 @@ impl Session {
         }
         let report = SiteReport::parse(json).ok_or(Rejection::PayloadFormat)?;
 
-        let core = &self.connections.core;
-        if core.image().feature_level < FeatureLevel::V8 {
-            return Ok(());
-        }
-
         let reports = &self.connections.site_reports;
         if !reports.admit(&self.entry.client_id) {
             return Err(Rejection::Quota);
         }
 
         let record = SiteRecord {
-            received_ms: core.env.wall_ms(),
+            received_ms: self.connections.core.env.wall_ms(),
             condition: report.condition(),
             json,
         };

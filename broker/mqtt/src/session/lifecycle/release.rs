@@ -48,8 +48,7 @@ struct ReleaseRequest<'a> {
 
 /// The owner's response, once it has released the session or has declined to.
 struct ReleaseResponse {
-    /// The user from whom the connecting user takes the client id. Always `None` below feature
-    /// level 8.
+    /// The user from whom the connecting user takes the client id.
     displaced: Option<User>,
 }
 

@@ -183,20 +183,18 @@ pub(crate) fn encode(
     with_checksum(encode_sections(header, chunks, index, dedupe))
 }
 
-/// Like [`encode`], for a recovery point, which may also have the time of the last write.
+/// Like [`encode`], for a recovery point, which also has the time of the last write.
 pub(crate) fn encode_point(
     header: &Header,
     chunks: &[u128],
     index: &Index,
     dedupe: &ProducerState,
-    written_wall_ms: Option<i64>,
+    written_wall_ms: i64,
 ) -> Vec<u8> {
     let mut out = encode_sections(header, chunks, index, dedupe);
-    if let Some(written_wall_ms) = written_wall_ms {
-        section(&mut out, TAG_LAST_WRITE, |out| {
-            out.extend_from_slice(&written_wall_ms.to_le_bytes());
-        });
-    }
+    section(&mut out, TAG_LAST_WRITE, |out| {
+        out.extend_from_slice(&written_wall_ms.to_le_bytes());
+    });
     with_checksum(out)
 }
 

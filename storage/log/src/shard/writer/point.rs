@@ -1,7 +1,5 @@
 //! The writer's part in taking recovery points. See [`crate::recovery::points`].
 
-use std::sync::atomic::Ordering;
-
 use mainstem_record::Offset;
 
 use super::Writer;
@@ -22,7 +20,7 @@ impl Writer {
     pub(crate) fn begin_point(&mut self, core: &mut ShardCore) {
         let draft = match self.shared.status() {
             Status::Open if self.postpone_point(core) => return,
-            Status::Open => self.draft(core),
+            Status::Open => self.draft(),
             Status::Failed | Status::Removed => None,
         };
         let Some(draft) = draft else {
@@ -60,8 +58,7 @@ impl Writer {
         if core.points.unsaved(self.slot) == 0 {
             return None;
         }
-        self.draft(core)
-            .filter(|draft| draft.end <= self.kept_end())
+        self.draft().filter(|draft| draft.end <= self.kept_end())
     }
 
     /// Returns the offset below which nothing will be truncated.
@@ -75,14 +72,13 @@ impl Writer {
         }
     }
 
-    fn draft(&self, core: &ShardCore) -> Option<PointDraft> {
+    fn draft(&self) -> Option<PointDraft> {
         let active = self.active.as_ref()?;
         let (entries, time_range) = {
             let state = active.segment.state.read();
             let (_, index) = state.open.as_ref()?;
             (index.entries().len(), index.time_range())
         };
-        let is_dated = core.dates_points.load(Ordering::Relaxed);
 
         Some(PointDraft {
             segment: active.segment.clone(),
@@ -91,7 +87,7 @@ impl Writer {
             bytes: active.position,
             entries,
             time_range,
-            written_wall_ms: is_dated.then(|| active.segment.written_wall_ms()),
+            written_wall_ms: active.segment.written_wall_ms(),
             digest: active.digest.clone(),
             dedupe: self.shared.dedupe.lock().clone(),
         })

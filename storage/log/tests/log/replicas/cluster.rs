@@ -138,7 +138,6 @@ impl Cluster {
         let registry = prometheus::Registry::new();
         let started = Log::start(process.env.clone(), self.options.clone(), &registry);
         let (log, mut events) = finish(&process, started).await.unwrap();
-        log.allow_overlapping_syncs();
         let held = |segment: &SegmentSpec| SegmentSpec {
             held: segment.base.0 >= first,
             ..*segment

@@ -44,7 +44,6 @@ impl Node {
         let env = process.env.clone();
         let started = Log::start(env, options.clone(), &registry);
         let (log, events) = finish(&process.env, started).await?;
-        log.allow_overlapping_syncs();
         let opening: Vec<_> = models
             .iter()
             .map(|model| {

@@ -437,16 +437,6 @@ fn a_small_correction_during_the_wait_does_not_let_the_downtime_count() {
 }
 
 #[test]
-fn time_without_power_counts_in_full_in_a_cluster_that_is_held_at_level_7() {
-    mainstem_simulation::run(3, |world| async move {
-        let site = Site::start(&world, 1, &[("mainstem.feature.level.max", "7")]).await;
-        site.fill().await;
-        site.switch_off_for(30).await;
-        assert_eq!(site.left().await, NOTHING);
-    });
-}
-
-#[test]
 fn a_record_with_an_old_timestamp_ages_from_its_write_and_a_failover_does_not_renew_it() {
     mainstem_simulation::run(18, |world| async move {
         let site = Site::start(&world, 3, &[]).await;
