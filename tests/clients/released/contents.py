@@ -129,7 +129,7 @@ class Unreleased(TypedDict):
 
 
 class SetAside(TypedDict):
-    """A paused link that has set these messages of `topic` aside, because the first exceeds its packet size."""
+    """A paused link that has set these messages of `topic` aside, because the first is too large."""
 
     link: Link
     topic: str
@@ -153,7 +153,7 @@ class Framed(TypedDict):
 
 
 class EdgeNode(TypedDict):
-    """A Sparkplug edge node of the group "plant". Its birth, which is deleted, gives the alias 1 to `metric`."""
+    """A Sparkplug edge node. Its birth, which is deleted, gives the alias 1 to `metric`."""
 
     name: str
     metric: str
@@ -188,6 +188,31 @@ class Birth(TypedDict):
     user: str
     topic: str
     metric: str
+
+
+class Backlog(TypedDict):
+    """An offline session whose messages lie on both sides of added partitions, and of moves of first levels."""
+
+    client_id: str
+    # MQTT topic -> its payloads, in their order.
+    waiting: dict[str, list[str]]
+
+
+class Rewound(TypedDict):
+    """A paused link that has copied `resent`, and is rewound to send them again before `unsent`."""
+
+    link: Link
+    resent: list[str]
+    unsent: str
+
+
+class Rotated(TypedDict):
+    """A user whose password before the current one is kept for a week. The one before that is revoked."""
+
+    name: str
+    current: str
+    kept: str
+    former: str
 
 
 @dataclass
@@ -255,6 +280,21 @@ class Contents:
     # The recorded certificates, as the catalog of a backup lists them.
     reissued: list[dict[str, str]] = field(default_factory=list)
     births: list[Birth] = field(default_factory=list)
+    # What feature level 8 added.
+    # The values in the topic "backfill", which has old timestamps and has gone through a month of downtime.
+    backfill: list[str] = field(default_factory=list)
+    backlogs: list[Backlog] = field(default_factory=list)
+    set_aside_inbound: list[SetAside] = field(default_factory=list)
+    rewound: list[Rewound] = field(default_factory=list)
+    # The names of the topics with a backdated record.
+    backdated: list[str] = field(default_factory=list)
+    # The client id of a site -> the last error in its report.
+    sites: dict[str, str] = field(default_factory=dict)
+    # The edge nodes of the group "dock", whose last sequence number is 1.
+    numbered: list[EdgeNode] = field(default_factory=list)
+    # A removed user -> its roles that have a Deny.
+    removed_users: dict[str, list[str]] = field(default_factory=dict)
+    rotated: list[Rotated] = field(default_factory=list)
 
     def settings_in(self, directory: Path) -> dict[str, str]:
         """The settings for a copy of the fixture in `directory`."""
@@ -268,10 +308,15 @@ def set_boot_id(data_dir: Path, boot_id: str) -> None:
     path.write_text(json.dumps({"life": life, "crc32c": crc32c(json.dumps(life, separators=(",", ":")).encode())}))
 
 
-def has_snapshot(data_dir: Path) -> bool:
-    """Whether the metadata has a Raft snapshot. Its description is JSON, which RocksDB stores uncompressed."""
+def has_in_metadata(data_dir: Path, key: str) -> bool:
+    """Whether the metadata has this JSON key. RocksDB stores its values uncompressed."""
     files = [path for path in (data_dir / "metadata").iterdir() if path.suffix in (".log", ".sst")]
-    return any(b'"snapshot_id"' in path.read_bytes() for path in files)
+    return any(f'"{key}"'.encode() in path.read_bytes() for path in files)
+
+
+def has_snapshot(data_dir: Path) -> bool:
+    """Whether the metadata has a Raft snapshot."""
+    return has_in_metadata(data_dir, "snapshot_id")
 
 
 def is_repacked(data_dir: Path) -> bool:

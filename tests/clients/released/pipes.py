@@ -3,10 +3,12 @@
 import re
 import shlex
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 
 from harness import tier, transactional
 from harness.records import Message
+from harness.sites import SimulatedSite
 from harness.wait import until
 
 from . import LIMIT_S, metrics, write_level_2
@@ -113,6 +115,15 @@ mqtt rebalance --dry-run
 mqtt rebalance
 cluster config mainstem.log.level=info
 cert list --revoked
+backup {directory}/metadata.backup --without-records
+mqtt publish sensors/cellar --message cold --retain
+mqtt retained list --search CELL
+mqtt sessions list --search POST
+mqtt retained delete --filter sensors/#
+link add centre --url {mqtt} --out sensors/# --remote-prefix site/ --as admin --from earliest --paused --no-check
+link rewind centre --to earliest --dry-run
+link rewind centre --to earliest
+link sites
 """.strip().splitlines()
 SETUP = """version = 1
 
@@ -174,6 +185,10 @@ def _connect_clients(deployment: Deployment) -> list[object]:
     pump = deployment.device("pump").start()
     for topic in ("sensors/pump", "$delayed/3600/sensors/pump"):
         assert pump.publish_message(Message(topic, b"on", 1)) == 0
+    node = deployment.nodes[0]
+    with closing(SimulatedSite((node.host, node.mqtt_port), "outpost")) as site:
+        site.report()
+        site.ping()
     payer = transactional.Librdkafka(deployment.bootstrap, "payer", write_level_2.TIMEOUT_MS)
     payer.write("history", [(0, "open")])
     until(deployment.delayed, "the delayed message is listed", LIMIT_S)

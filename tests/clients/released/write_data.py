@@ -19,7 +19,17 @@ from harness.kafka_clients import CODECS
 from harness.records import Message, Record, kafka_topic_of
 from harness.wait import until
 
-from . import LIMIT_S, wire, write_level_2, write_level_3, write_level_4, write_level_5, write_level_6, write_level_7
+from . import (
+    LIMIT_S,
+    wire,
+    write_level_2,
+    write_level_3,
+    write_level_4,
+    write_level_5,
+    write_level_6,
+    write_level_7,
+    write_level_8,
+)
 from .contents import NEVER_S, Commit, Contents, LastBatch, Session, Topic, has_snapshot, message_row, pack, record_row
 from .deployment import Deployment, json_lines
 
@@ -38,14 +48,15 @@ KINDS = {
     "three-nodes-killed": Kind(3, killed=True),
     "metadata-snapshot": Kind(1, killed=True, snapshot=True),
 }
-# The writers of what each feature level from 2 on has added.
-LATER_WRITERS = (
-    write_level_2.Writer,
-    write_level_3.Writer,
-    write_level_4.Writer,
-    write_level_5.Writer,
-    write_level_6.Writer,
-)
+# Feature level -> the writer of what it has added.
+LATER_WRITERS = {
+    2: write_level_2.Writer,
+    3: write_level_3.Writer,
+    4: write_level_4.Writer,
+    5: write_level_5.Writer,
+    6: write_level_6.Writer,
+    8: write_level_8.Writer,
+}
 # A node takes a snapshot of the metadata after this many commands.
 SNAPSHOT_COMMANDS = 5000
 # The wall clock of the nodes that write: 2100-01-01. Producer state expires by the broker's clock, after 25 days at
@@ -277,7 +288,7 @@ class Writer:
     def describe(self) -> None:
         """Completes the contents with what the broker chose, and checks that it serves what was written."""
         deployment, contents = self.deployment, self.contents
-        read = deployment.records([*TOPICS, MQTT_TOPIC, *contents.repacked])
+        read = deployment.records([*TOPICS, MQTT_TOPIC, *contents.repacked, *contents.backdated])
         for name, records in self.records.items():
             assert read[name] == sorted(records, key=lambda record: (record.partition, record.offset)), name
             assert deployment.configs(name) == self.configs[name], deployment.configs(name)
@@ -339,8 +350,11 @@ def write_fixture(archive: Path, kind: Kind, level: int) -> None:
                 node.host = f"127.51.{1 + killed}.{node.number}"
             deployment.cluster.seeds = [node.peer_address for node in deployment.nodes]
         writer = Writer(deployment, contents)
-        additions = [of_level(deployment, contents) for of_level in LATER_WRITERS[: level - 1]]
-        deployment.start()
+        additions = [of_level(deployment, contents) for since, of_level in LATER_WRITERS.items() if since <= level]
+        if level >= 8:
+            write_level_8.start_after_downtime(deployment, contents)
+        else:
+            deployment.start()
         writer.before_restart()
         for addition in additions:
             addition.before_restart()

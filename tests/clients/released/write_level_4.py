@@ -26,10 +26,15 @@ INDEXED = {"segment.bytes": str(2 << 20)}
 INDEXED_RECORDS, INDEXED_KEYS = 3000, 100
 
 
+def shift_clock(seconds: int) -> None:
+    """Moves the clock of the nodes that start from now on, which run under faketime."""
+    os.environ["FAKETIME"] = f"+{int(os.environ['FAKETIME']) + seconds}"
+
+
 def step_clock(deployment: Deployment) -> None:
-    """The nodes, which run under faketime, start again with their clocks set back. The metadata records that step."""
+    """The nodes start again with their clocks set back. The metadata records that step."""
     deployment.stop()
-    os.environ["FAKETIME"] = f"+{int(os.environ['FAKETIME']) - CLOCK_STEP_S}"
+    shift_clock(-CLOCK_STEP_S)
     deployment.start()
     deployment.wait_in_sync()
 

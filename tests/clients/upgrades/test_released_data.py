@@ -1,7 +1,12 @@
-"""Data directories that released binaries wrote open with this one, and hold what was written to them."""
+"""Data directories that released binaries wrote open with this one, and hold what was written to them.
+
+The releases between the first and the last run with the long tests. One of them, which the commit decides, also runs
+with the others as `in-turn`.
+"""
 
 import json
 import shutil
+import subprocess
 import time
 from pathlib import Path
 
@@ -20,8 +25,20 @@ from harness.mqtt_link import wait_retained
 from harness.operations import call
 from harness.packet_client import PUBREC
 from harness.records import Record, kafka_topic_of
+from harness.sites import wait_site
 from harness.wait import until
-from released import FIRST_RELEASE, FIXTURES, FLOOR_LEVEL, LATEST_LEVEL, LEVELS, LIMIT_S, RELEASES, wire
+from released import (
+    FIRST_RELEASE,
+    FIXTURES,
+    FLOOR_LEVEL,
+    LAST_RELEASE,
+    LATEST_LEVEL,
+    LEVELS,
+    LIMIT_S,
+    RELEASES,
+    ROOT,
+    wire,
+)
 from released.contents import (
     BACKUP,
     BACKUPS,
@@ -40,6 +57,7 @@ from released.write_level_4 import CLOCK_STEP_S
 from released.write_level_5 import STREAM
 from released.write_level_6 import ALARM_CLOCKS, EMPTY_MESSAGE_DELAY_S, TRICKLE, security_of
 from released.write_level_7 import RECORDED
+from released.write_level_8 import BACKFILL
 
 # No node is fenced, and no replica leaves the ISR, just because the machine is busy.
 PATIENT = {"broker.session.timeout.ms": "30000", "replica.stall.max.ms": "30000"}
@@ -50,14 +68,9 @@ IMPATIENT = {"broker.session.timeout.ms": "6000"}
 # The offsets that an unclean recovery skips.
 GAP_MIN = 1 << 32
 BAD_PASSWORD, NOT_AUTHORIZED = 0x86, 0x87
-ARCHIVES = sorted(FIXTURES.glob("*/*.tar.xz"))
-CASES = [pytest.param(path, False, id=f"{path.parent.name}-{path.name.split('.')[0]}") for path in ARCHIVES]
+CASES = [pytest.param(kind, False, id=kind) for kind in KINDS]
 # One replica syncs before it acknowledges, so that it loses nothing by a reboot either.
-CASES += [
-    pytest.param(path, True, id=f"{path.parent.name}-one-node-killed-and-rebooted")
-    for path in ARCHIVES
-    if path.name == "one-node-killed.tar.xz"
-]
+CASES += [pytest.param("one-node-killed", True, id="one-node-killed-and-rebooted")]
 # The nodes stopped at once, and the last one had no replicas left to store the end of its client's connection.
 UNSTORED_END = {FIXTURES / release / "three-nodes-stopped.tar.xz" for release in ("47fa2cc3", "261a0db0", "f1abdd5b")}
 # The oldest cluster has the longest way to the floor. The others run with the long tests.
@@ -72,18 +85,50 @@ CLUSTERS = [
 ]
 
 
+def releases_from(level):
+    """Runs a test with the releases of this feature level or a higher one. Its ids are the same at every commit."""
+    between = [release for release in RELEASES[1:-1] if LEVELS[release] >= level]
+    params = [pytest.param([end], id=end) for end in (FIRST_RELEASE, LAST_RELEASE) if LEVELS[end] >= level]
+    params += [pytest.param(between, id="in-turn")]
+    params += [pytest.param([release], id=release, marks=pytest.mark.long) for release in between]
+    return pytest.mark.parametrize("release", params, indirect=True)
+
+
+@pytest.fixture(scope="module")
+def commit_number():
+    """The hash of the commit as a number, or 0 outside a repository."""
+    if not (ROOT / ".git").exists():
+        return 0
+    return int(subprocess.check_output(["git", "-C", ROOT, "rev-parse", "HEAD"]), 16)
+
+
+@pytest.fixture
+def release(request):
+    """The one of the candidates whose turn it is."""
+    candidates = request.param
+    chosen = candidates[0]
+    # A smoke test has one candidate, and may not start git.
+    if len(candidates) > 1:
+        chosen = candidates[request.getfixturevalue("commit_number") % len(candidates)]
+    print(f"the data is that of release 0.{LEVELS[chosen]}.0 ({chosen})")
+    return chosen
+
+
 def test_every_release_has_its_fixtures():
-    assert {FIXTURES / release / f"{kind}.tar.xz" for release in RELEASES for kind in KINDS} == set(ARCHIVES)
+    expected = {FIXTURES / release / f"{kind}.tar.xz" for release in RELEASES for kind in KINDS}
+    assert expected == set(FIXTURES.glob("*/*.tar.xz"))
 
 
-@pytest.mark.parametrize(("archive", "rebooted"), CASES)
-def test_released_data_is_served_and_takes_new_writes(archive, rebooted, tmp_path):
+@pytest.mark.parametrize(("kind", "rebooted"), CASES)
+@releases_from(1)
+def test_released_data_is_served_and_takes_new_writes(release, kind, rebooted, tmp_path):
+    archive = FIXTURES / release / f"{kind}.tar.xz"
     contents = unpack(archive, tmp_path)
     with Deployment(tmp_path, contents.nodes, contents.settings_in(tmp_path) | PATIENT | UNBALANCED) as deployment:
         for node in deployment.nodes:
-            assert has_snapshot(node.data_dir) == (archive.name == "metadata-snapshot.tar.xz")
+            assert has_snapshot(node.data_dir) == (kind == "metadata-snapshot")
             assert not contents.repacked or is_repacked(node.data_dir)
-            if LEVELS[archive.parent.name] >= 4:
+            if LEVELS[release] >= 4:
                 assert has_seekable_dictionary(node.data_dir)
                 assert (node.data_dir / "log" / "checkpoint").read_bytes()[4] == (2 if contents.killed else 1)
             if contents.killed:
@@ -116,6 +161,7 @@ def test_released_data_is_served_and_takes_new_writes(archive, rebooted, tmp_pat
         resume_quiet(deployment, contents)
         resume_level_5(deployment, contents)
         resume_level_6(deployment, contents)
+        resume_level_8(deployment, contents)
         cancel_delayed(deployment, contents)
         end_open_transactions(deployment, contents)
         write_as_idempotent_producers(deployment, contents)
@@ -132,6 +178,7 @@ def test_released_data_is_served_and_takes_new_writes(archive, rebooted, tmp_pat
         check_retained(deployment, contents)
         check_transactions(deployment, contents)
         check_delayed(deployment, contents)
+        check_backfill(deployment, contents)
 
         deployment.stop()
         for node in deployment.nodes:
@@ -169,6 +216,8 @@ def test_a_released_cluster_opens_without_a_node_that_is_gone(archive, tmp_path)
         check_delayed(deployment, contents)
         devices = resume_sessions(deployment, contents)
         resume_shares(deployment, contents)
+        resume_backlogs(deployment, contents)
+        check_backfill(deployment, contents)
         publish_to_sessions(deployment, contents, devices)
         until(lambda: first.cluster_status()["feature_level"] == str(LATEST_LEVEL), "the latest level", LIMIT_S, 0.2)
 
@@ -193,7 +242,7 @@ def with_default_counts(settings):
 
 
 @pytest.mark.parametrize("adapt", [dict, with_default_counts])
-@pytest.mark.parametrize("release", RELEASES[1:])
+@releases_from(2)
 def test_a_released_backup_and_store_are_restored(release, adapt, tmp_path):
     contents = unpack(FIXTURES / release / "metadata-snapshot.tar.xz", tmp_path)
     assert all([contents.transactions, contents.members, contents.routes, contents.shares, contents.users])
@@ -235,10 +284,12 @@ def test_a_released_backup_and_store_are_restored(release, adapt, tmp_path):
         check_former_ids(deployment, contents)
         check_reset_retentions(deployment, contents)
         check_security_of_level_6(deployment, contents)
+        check_security_of_level_8(deployment, contents)
+        check_sites(deployment, contents)
 
 
 @pytest.mark.parametrize("adapt", [dict, with_default_counts])
-@pytest.mark.parametrize("release", [release for release, level in LEVELS.items() if level >= 3])
+@releases_from(3)
 def test_a_released_backup_with_records_is_restored(release, adapt, tmp_path):
     contents = unpack(FIXTURES / release / "metadata-snapshot.tar.xz", tmp_path)
     assert all([contents.links, contents.share_groups, contents.presence, contents.delayed, contents.repacked])
@@ -277,10 +328,16 @@ def test_a_released_backup_with_records_is_restored(release, adapt, tmp_path):
         publish_framed(deployment, contents)
         continue_stream(deployment, contents)
         resume_level_6(deployment, contents)
+        check_security_of_level_8(deployment, contents)
+        check_sites(deployment, contents)
+        resume_backlogs(deployment, contents)
+        retry_inbound(deployment, contents)
+        resume_rewinds(deployment, contents)
+        check_backfill(deployment, contents)
 
 
 @pytest.mark.skipif(not shutil.which("faketime"), reason="faketime is not installed")
-@pytest.mark.parametrize("release", [release for release, level in LEVELS.items() if level >= 6])
+@releases_from(6)
 def test_a_released_empty_delayed_message_is_no_tombstone(release, tmp_path):
     contents = unpack(FIXTURES / release / "one-node-stopped.tar.xz", tmp_path)
     [schema] = contents.reregistered
@@ -594,15 +651,18 @@ def replay_indexed(deployment, contents):
 def retry_set_aside(deployment, contents):
     """With a larger packet size, the link sends the messages in their order. Their source records are deleted."""
     for aside in contents.set_aside:
-        link, payloads = aside["link"], aside["payloads"]
-        deployment.command("link", "alter", link["name"], "--max-packet-size", "10000", "--no-check")
-        deployment.resume_links([link])
-        count = until(lambda link=link: deployment.set_aside(link["name"]), "the link has read its messages", LIMIT_S)
-        assert count == len(payloads)
-        assert deployment.values(link["target"]) == []
-        deployment.command("link", "retry", link["name"])
-        deployment.wait_values(link["target"], payloads)
-        deployment.command("link", "remove", link["name"])
+        deployment.command("link", "alter", aside["link"]["name"], "--max-packet-size", "10000", "--no-check")
+        retry(deployment, aside["link"], aside["payloads"])
+
+
+def retry(deployment, link, payloads):
+    deployment.resume_links([link])
+    count = until(lambda: deployment.set_aside(link["name"]), "the link has read its messages", LIMIT_S)
+    assert count == len(payloads)
+    assert deployment.values(link["target"]) == []
+    deployment.command("link", "retry", link["name"])
+    deployment.wait_values(link["target"], payloads)
+    deployment.command("link", "remove", link["name"])
 
 
 def resume_quiet(deployment, contents):
@@ -770,6 +830,81 @@ def check_mount_points(deployment):
     """A node that finds its mount points in the metadata does not record them again."""
     for node in deployment.nodes:
         assert RECORDED not in node.log_path.read_text()
+
+
+# === what feature level 8 added ===
+
+
+def resume_level_8(deployment, contents):
+    """check_records covers the backdated records."""
+    check_security_of_level_8(deployment, contents)
+    check_sites(deployment, contents)
+    resume_backlogs(deployment, contents)
+    retry_inbound(deployment, contents)
+    resume_rewinds(deployment, contents)
+    skip_sequence_numbers(deployment, contents)
+
+
+def check_backfill(deployment, contents):
+    """Retention counts from the write, and takes the month of downtime for a day."""
+    if contents.backfill:
+        assert deployment.values(BACKFILL) == contents.backfill
+
+
+def check_security_of_level_8(deployment, contents):
+    for user in contents.rotated:
+        for password, reason in ("current", 0), ("kept", 0), ("former", BAD_PASSWORD):
+            device = deployment.device(None, user["name"], user[password]).start()
+            assert device.reason == reason, password
+            device.drop()
+    if contents.removed_users:
+        assert Api(deployment.nodes[0]).post("/setup/read")["removed_with_denies"] == contents.removed_users
+
+
+def check_sites(deployment, contents):
+    for client_id, error in contents.sites.items():
+        assert wait_site(Api(deployment.nodes[-1]), client_id)["last_error"] == error
+
+
+def resume_backlogs(deployment, contents):
+    for backlog in contents.backlogs:
+        device = deployment.device(backlog["client_id"]).start(clean=False, expiry=NEVER_S)
+        found = {}
+        for message in device.expect(sum(map(len, backlog["waiting"].values())), LIMIT_S):
+            found.setdefault(message.topic, []).append(message.payload.decode())
+        device.stop()
+        assert found == backlog["waiting"]
+
+
+def retry_inbound(deployment, contents):
+    """Without its limit, the local topic takes the messages in their order."""
+    for aside in contents.set_aside_inbound:
+        deployment.command("topic", "alter", aside["link"]["target"], "--unset", "max.message.bytes")
+        retry(deployment, aside["link"], aside["payloads"])
+
+
+def resume_rewinds(deployment, contents):
+    """The link marks exactly the records that it had sent before the rewind."""
+    for rewound in contents.rewound:
+        link, resent = rewound["link"], rewound["resent"]
+        deployment.resume_links([link])
+        deployment.wait_values(link["target"], [*resent, *resent, rewound["unsent"]])
+        records = deployment.records([link["target"]])[link["target"]]
+        marks = ["mainstem-resent" in dict(record.headers) for record in records]
+        assert marks == [False] * len(resent) + [True] * len(resent) + [False]
+        deployment.command("link", "remove", link["name"])
+
+
+def skip_sequence_numbers(deployment, contents):
+    """Only the stored numbering shows the decoder the gap, behind which it skips the data until the next birth."""
+    for edge in contents.numbered:
+        for kind, payload in [
+            ("NDATA", sparkplug.head(9, 3) + sparkplug.data(2)),
+            ("NBIRTH", sparkplug.head(0, 4) + sparkplug.birth("new")),
+            ("NDATA", sparkplug.head(1, 5) + sparkplug.data(3)),
+        ]:
+            deployment.publish(f"spBv1.0/dock/{kind}/{edge['name']}", payload.decode())
+        sparkplug.expect_names(deployment.nodes[0], {1: edge["metric"], 3: "new"}, node=edge["name"])
 
 
 # === new writes ===
