@@ -47,8 +47,7 @@ def test_only_the_routes_for_monitoring_need_no_prefix(broker):
     for path in ("/healthz", "/readyz", "/status", "/metrics"):
         assert broker.get(path)[0] == broker.get(f"/api/v1{path}")[0] == 200, path
     for path in ("/cluster/nodes", "/quotas", "/mqtt/routes", "/mqtt/clients", "/users"):
-        status, _, body = broker.get(path)
-        assert status == 410 and f"use /api/v1{path}," in json.loads(body)["error"], path
+        assert broker.get(path)[0] == 404, path
     assert [broker.get(path)[0] for path in ("/absent", "/api/v2/status", "/api/v1status")] == [404] * 3
 
 

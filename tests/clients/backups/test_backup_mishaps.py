@@ -356,10 +356,8 @@ def test_records_from_a_clock_that_was_behind_outlast_their_restore(make_broker,
         "FAKETIME_DONT_FAKE_MONOTONIC": "1",
         "NO_FAKE_STAT": "1",
     }
-    # From level 8 on, a restore renews the retention, with or without the backup's steps of the clock.
-    held = {"mainstem.feature.level.max": 7}
     with patch.dict("os.environ", variables):
-        node = make_broker("behind-source", held)
+        node = make_broker("behind-source")
     device = Device(node).start()
     assert device.publish("readings/1", b"early") == 0
     device.stop()
@@ -369,7 +367,7 @@ def test_records_from_a_clock_that_was_behind_outlast_their_restore(make_broker,
     ask(node, "backup", "--to", url)
     node.stop()
 
-    target = make_broker("behind-target", {**held, "log.retention.check.interval.ms": 100})
+    target = make_broker("behind-target", {"log.retention.check.interval.ms": 100})
     ask(target, "restore", "--from", url)
     for _ in range(2):
         # Retention gets twenty turns.

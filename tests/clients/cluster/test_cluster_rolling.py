@@ -1,5 +1,6 @@
 """A rolling restart and a rolling upgrade under load. The pauses are printed, and not checked."""
 
+import itertools
 import time
 
 import pytest
@@ -13,10 +14,10 @@ from upgrades.test_upgrade import level_of, released, run_release  # noqa: F401
 pytestmark = [pytest.mark.timeout(1200), pytest.mark.default_timers]
 
 
-def roll(cluster, prepare=lambda node: None):
-    """Restarts each node with SIGTERM; `prepare` runs while it is stopped."""
+def roll(cluster, *rounds):
+    """Restarts each node with SIGTERM in each round. A round is a function that prepares the stopped node."""
     with ops.under_load(cluster) as drill:
-        for node in cluster.brokers():
+        for prepare, node in itertools.product(rounds, cluster.brokers()):
             start = time.monotonic()
             node.stop()
             prepare(node)
@@ -32,7 +33,7 @@ def roll(cluster, prepare=lambda node: None):
 @pytest.mark.long
 def test_a_rolling_restart_loses_nothing_and_ends_balanced(make_cluster, end_cluster):
     cluster = make_cluster("rolling-restart", 3, ops.BALANCE_SOON)
-    roll(cluster)
+    roll(cluster, lambda node: None)
     end_cluster(cluster)
 
 

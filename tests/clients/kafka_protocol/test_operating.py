@@ -73,7 +73,7 @@ def test_the_quorum_of_one_node_advances_with_the_metadata(wire, admin):
 def test_features_are_reported_and_cannot_be_changed(wire, admin):
     features = admin.describe_features()
     assert {"mainstem.version", "metadata.version", "transaction.version"} <= set(features)
-    for level, reason in ((1, "never downgrades"), (9, "highest supported level is 8")):
+    for level, reason in ((1, "never downgrades"), (10, "highest supported level is 9")):
         update = {"feature": "mainstem.version", "max_version_level": level, "upgrade_type": 2 if level == 1 else 1}
         response = wire.call("UpdateFeatures v2", feature_updates=[update])
         assert response["error_code"] == INVALID_UPDATE_VERSION and reason in response["error_message"]

@@ -161,21 +161,13 @@ def test_an_invalid_message_is_set_aside_and_skip_frees_its_topic(broker, cli, s
         assert link["skipped"] == {"invalid": 1, "operator": 1} and "set_aside" not in link
 
 
-@pytest.mark.parametrize(
-    ("settings", "obstacle"),
-    [
-        ({"mainstem.feature.level.max": 7}, "feature level 8"),
-        ({"mainstem.link.set.aside.max.bytes": 4096}, "max.bytes"),
-    ],
-    ids=["level", "bound"],
-)
-def test_a_message_that_cannot_be_set_aside_blocks(make_broker, tmp_path, settings, obstacle):
-    node = make_broker(f"inbound-obstacle-{len(obstacle)}", SMALL_PACKETS | settings)
+def test_a_message_that_cannot_be_set_aside_blocks(make_broker, tmp_path):
+    node = make_broker("inbound-obstacle", SMALL_PACKETS | {"mainstem.link.set.aside.max.bytes": 4096})
     with mosquitto(tmp_path) as remote:
         CommandLine(node).run("link", "add", "down", "--url", url(remote), "--in", "down", *SET_ASIDE)
         publish_all(remote, "down", ["a", LARGE, "b"])
         link = wait_blocked(node, "down")
-        assert obstacle in link["last_error"] and "set_aside" not in link
+        assert "max.bytes" in link["last_error"] and "set_aside" not in link
         CommandLine(node).run("link", "skip", "down")
         wait_stored(node, "down", ["a", "b"])
     node.stop()

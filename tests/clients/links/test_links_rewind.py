@@ -350,11 +350,3 @@ def test_a_super_user_rewinds_at_any_node_and_the_resending_outlasts_a_failover(
         assert other.audited(operation="rewind-link")["resource"] == "up to_ms=0"
         assert len(other.audit(operation="rewind-link")) == 1
     cluster.kill()
-
-
-def test_rewinds_and_silent_devices_wait_for_feature_level_8(make_broker):
-    node = make_broker("rewind-held", {"mainstem.feature.level.max": "7"})
-    with ScriptedRemote() as remote, linked(node, "up", "--url", remote.url, "--out", "a/#"):
-        assert Api(node).post_status("/links/rewind", name="up", to_ms=0) == 409
-    assert Api(node).get_status("/mqtt/troubled", silent_seconds=1) == 503
-    node.stop()

@@ -239,15 +239,6 @@ def test_mosquitto_gets_no_report(broker, tmp_path):
         assert [message.payload for message in watcher.expect(1, LIMIT_S)] == [b"control"]
 
 
-def test_no_report_is_stored_below_feature_level_8(make_broker):
-    centre = make_broker("held-centre", {"mainstem.feature.level.max": 7})
-    report(centre, "early")
-    until(lambda: Api(centre).items("/mqtt/sessions", online=False), "the session is offline")
-    done = CommandLine(centre).run("link", "sites")
-    assert (done.stdout, b"sites need feature level 8" in done.stderr) == (b"", True)
-    centre.stop()
-
-
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_the_number_of_sites_is_bounded(make_broker):

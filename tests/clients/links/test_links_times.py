@@ -10,21 +10,19 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from harness.api import Api
 from harness.bad_line import BadLine
-from harness.cluster import SECRET, Cluster
 from harness.command_line import CommandLine
 from harness.kafka_clients import Aiokafka, Java, KafkaJs, KafkaPython
 from harness.mqtt_link import device, retained, wait_drained, wait_link
 from harness.packet_client import CONNACK, PUBACK, PUBREC, PacketConnection, connect_packet, field
 from harness.wait import let_pass, until
 from harness.wrong_clock import WrongClock
-from upgrades.test_upgrade import consume, released, run_release, upgrade  # noqa: F401
+from upgrades.test_upgrade import consume
 
 RESTARTABLE = True
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
 SETTINGS = {"mqtt.max.backlog.age.ms": HOUR_MS, "mqtt.emqx.topics": "true"}
 EXPIRY_600_S = struct.pack(">BI", 0x02, 600)
-RELEASE_0_7_0 = "245dbc21"
 LIMIT_S = 60
 # A busy machine may take this long for what has no wait in it.
 SLACK_MS = 10_000
@@ -348,50 +346,14 @@ def test_a_further_link_keeps_the_time_and_skips_nothing_that_has_just_arrived(b
     beyond.stop()
 
 
-def test_below_feature_level_8_a_record_has_the_time_of_its_receipt(make_broker):
-    held = make_broker("times-held", {"mainstem.feature.level.max": 7})
-    create(held, "held")
-    with Link(held) as link:
-        link.copy("held/1")
-    assert_ages(held, "held", 0)
-    held.stop()
-
-
 @pytest.mark.long
-@pytest.mark.timeout(1200)
-@pytest.mark.parametrize("released", [RELEASE_0_7_0], indirect=True)
-def test_times_are_kept_once_the_last_node_is_upgraded(request, released, make_broker, end_cluster):  # noqa: F811
-    cluster = Cluster(request.session.directory / "times-upgrade", 3, {"cluster.secret": SECRET})
-    request.session.clusters.append(cluster)
+def test_a_forwarded_publish_keeps_its_time_and_a_replay_goes_by_its_arrival(make_cluster, end_cluster):
+    cluster = make_cluster("times-forwarded", 3)
     first, second, third = cluster.brokers()
-    for node in (first, second, third):
-        run_release(node, released)
-    cluster.start()
-    cluster.create_topic("events", 1)
-    site = make_broker("times-upgrade-site")
-    create(site, "events")
-
-    def send(count):
-        produce(site, "events", now_ms() - DAY_MS)
-        record = consume(cluster, "events", count)[-1]
-        assert "mainstem-age" not in dict(record.headers())
-        return now_ms() - record.timestamp()[1]
-
-    add_link(site, "centre", first, "--out", "events/#")
-    assert send(1) < HOUR_MS
-    upgrade(cluster, first)
-    upgrade(cluster, second)
-    assert send(2) < HOUR_MS
-    upgrade(cluster, third)
-    until(lambda: first.cluster_status()["feature_level"] == "8", "level 8", LIMIT_S)
-    assert send(3) == pytest.approx(DAY_MS, abs=LIMIT_S * 1000)
-
-    # Another node than the only replica forwards the publish, and asks for the start of a replay.
     create(cluster, "far", replica_assignment=[[third.number]])
     with Link(first) as link, device(second) as reader:
         link.copy("far/1", b"late")
         reader.subscribe("$replay/10m/far/#")
         reader.expect_payloads(b"late")
     assert_ages(cluster, "far", DAY_MS)
-    site.stop()
     end_cluster(cluster)

@@ -121,7 +121,7 @@ def test_no_route_serves_a_caller_without_login_or_rights(secured):
         # Without the prefix, `/` is the console.
         if (alias := path.removeprefix("/api/v1")) != "/":
             assert status(method, alias, {}) == 401, route
-            assert status(method, alias, reader if is_change else nobody) in (403, 410), route
+            assert status(method, alias, reader if is_change else nobody) in (403, 404), route
     for path in ("/absent", "/healthz/", "/healthz/../status", "//status", "/%73tatus"):
         assert [status("GET", path, one) for one in ({}, nobody, reader)] == [401, 403, 404], path
     assert state(secured) == before

@@ -2,7 +2,6 @@
 
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 
 import pytest
 
@@ -321,18 +320,3 @@ def test_every_broker_and_gateway_ends_the_old_password(request, name):
         assert [last_words(client) for client in clients] == [NOT_AUTHORIZED] * len(nodes)
         assert all(connection.is_closed() for connection in connections)
     cluster.kill()
-
-
-def test_below_level_8_a_change_says_that_connections_stay_and_keeps_nothing(make_secured, name):
-    node = make_secured("passwords-held", {**SETTINGS, "mainstem.feature.level.max": 7})
-    node.allow("User:*", "describe", "--cluster")
-    add(node, name, "old")
-    assert "feature level 8" in node.cli("user", "passwd", name, "--keep-old", "1h", code=1).stderr
-
-    session = console_session(node, name, "old")
-    with closing(connected(node, name, "old")) as client:
-        assert "stay open" in passwd(node, name, "new")["warnings"][0]
-        assert (log_in(node, name, "old"), log_in(node, name, "new")) == (BAD_CREDENTIALS, 0)
-        assert session.get_status("/status") == 401
-        client.ping()
-    node.stop()

@@ -14,7 +14,6 @@ from harness.secured_cluster import KafkaLogin
 
 LEVELS = (f"taken{number}" for number in itertools.count())
 OVERFLOW = "mqtt.messages"
-HELD_AT_7 = {"mainstem.feature.level.max": 7}
 SESSION_TAKEN_OVER = 0x8E
 TOPIC_AUTHORIZATION_FAILED = 29
 
@@ -177,22 +176,6 @@ def test_the_denies_of_a_removed_name_hold_on_a_cluster_that_is_built_from_an_ex
     assert granted_by_certificate(target, "pump") == [False, False]
     assert target.cli("export").stdout == file.read_text()
     target.stop()
-
-
-def test_at_level_7_no_removal_lifts_a_deny_and_no_ban_is_shortened(make_secured):
-    node = make_secured("taken-held", HELD_AT_7)
-    add_held_device(node, "pump")
-    assert "user retire" in node.cli("user", "remove", "pump", code=1).stderr
-    assert granted_by_certificate(node, "pump") == [False, True]
-
-    assert "loses only its password" in node.cli("user", "retire", "pump").stderr
-    api = Api(node)
-    assert api.get("/users")["users"] == [{"name": "pump", "roles": ["pump"], "credentials": []}]
-    assert api.post("/bans/add", kind="user", value="pump", seconds=1)["until_ms"] is None
-
-    node.cli("ban", "remove", "user", "pump")
-    assert granted_by_certificate(node, "pump") == [False, True]
-    node.stop()
 
 
 # === client ids ===

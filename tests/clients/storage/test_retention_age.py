@@ -12,6 +12,7 @@ from harness.operations import ask
 from harness.tier import LIMIT_S, create_topic, numbered
 from harness.tier_objects import alter
 from harness.wait import until
+from harness.wrong_clock import WrongClock
 
 CHECKS = {"log.retention.check.interval.ms": "100", "log.cleaner.backoff.ms": "100"}
 SMALL_SEGMENTS = {"segment.bytes": "16384"}
@@ -109,11 +110,10 @@ def test_the_records_of_an_old_backup_stay_after_its_restore(make_broker, make_s
     node.stop()
 
 
-def test_the_records_of_an_old_tier_store_stay_after_its_restore(make_broker, make_store):
+def test_the_records_of_an_old_tier_store_stay_after_its_restore(make_broker, make_store, tmp_path):
     store = make_store("old-tier")
-    # Below level 8 the store knows only the timestamps, so its records look as if they were stored a month ago.
-    held = {"mainstem.feature.level.max": "7", "log.retention.check.interval.ms": "3600000"}
-    source = make_broker("old-tier-source", store.settings(held))
+    with WrongClock(tmp_path, -30 * 86_400).applied():
+        source = make_broker("old-tier-source", store.settings())
     create_topic(source, "history")
     backfill(source, "history")
     tier.wait_tiered(source, "history", len(VALUES))

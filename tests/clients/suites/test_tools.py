@@ -363,7 +363,7 @@ def test_cluster_and_broker_api_versions(cluster, kafka):
 def test_features(kafka):
     levels = dict(re.findall(r"Feature: (\S+).*FinalizedVersionLevel: (\S+)", kafka("features", "describe").out))
     assert levels.pop("metadata.version") == "4.0-IV3"
-    assert levels == {"group.version": "1", "mainstem.version": "8", "share.version": "1", "transaction.version": "2"}
+    assert levels == {"group.version": "1", "mainstem.version": "9", "share.version": "1", "transaction.version": "2"}
     assert "was upgraded to 2" in kafka("features", "upgrade", "--feature", "transaction.version=2").out
     assert "never downgrades" in kafka.fails("features", "disable", "--feature", "transaction.version")
     assert "does not have this feature" in kafka.fails("features", "upgrade", "--feature", "streams.version=1")

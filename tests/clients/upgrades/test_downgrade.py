@@ -4,12 +4,13 @@ import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
+from cluster.test_cluster_rolling import roll
 from harness import tier, transactional
 from harness.broker import Broker, binary
 from harness.cluster import SECRET, Cluster
 from harness.device import Device
 from harness.mqtt_operator import Operator
-from harness.operations import ask, rejection
+from harness.operations import BALANCE_SOON, ask, rejection
 from harness.records import Message
 from harness.tier_objects import admin_of, alter
 from harness.wait import until
@@ -157,6 +158,21 @@ def test_the_release_reads_a_held_cluster(request, released, make_store, end_clu
 
 
 @pytest.mark.long
+@pytest.mark.timeout(1800)
+@pytest.mark.default_timers
+def test_an_upgrade_and_its_rollback_lose_nothing_under_load(request, released, end_cluster):  # noqa: F811
+    cluster = Cluster(request.session.directory / "rollback", 3, {"cluster.secret": SECRET, **BALANCE_SOON})
+    request.session.clusters.append(cluster)
+    for node in cluster.brokers():
+        run_held(node, released)
+    cluster.start()
+
+    roll(cluster, lambda node: run_held(node, binary()), lambda node: run_held(node, released))
+    assert {level_of(node) for node in cluster.brokers()} == {str(FLOOR_LEVEL)}
+    end_cluster(cluster)
+
+
+@pytest.mark.long
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("direction", ["upgrade", "downgrade"])
 def test_features_from_level_3_on_continue_with_the_other_binary(released, direction, tmp_path):  # noqa: F811
@@ -180,7 +196,7 @@ def test_features_from_level_3_on_continue_with_the_other_binary(released, direc
         for node in deployment.nodes:
             run_held(node, before, level)
         deployment.start()
-        writers = [of_level(deployment, contents) for of_level in write_data.LATER_WRITERS[1 : level - 1]]
+        writers = [of_level(deployment, contents) for since, of_level in write_data.LATER_WRITERS.items() if since >= 3]
         for writer in writers:
             writer.before_restart()
         replace(deployment.nodes[0])
@@ -200,6 +216,7 @@ def test_features_from_level_3_on_continue_with_the_other_binary(released, direc
         checks.resume_quiet(deployment, contents)
         checks.resume_level_5(deployment, contents)
         checks.resume_level_6(deployment, contents)
+        checks.resume_level_8(deployment, contents)
 
 
 @pytest.mark.long

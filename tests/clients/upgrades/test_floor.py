@@ -6,7 +6,7 @@ from harness.broker import Broker
 from harness.cluster import SECRET, Cluster
 from harness.gateways import Gateways
 from harness.wait import let_pass, until
-from released import FLOOR_LEVEL, LATEST_LEVEL, LIMIT_S
+from released import FLOOR_LEVEL, LAST_RELEASE, LATEST_LEVEL, LIMIT_S, RELEASES
 from released.contents import unpack
 from released.deployment import Deployment
 from released.write_low_levels import SHARES
@@ -14,7 +14,8 @@ from upgrades.test_downgrade import run_held
 from upgrades.test_released_data import UNBALANCED, resume_shares
 from upgrades.test_upgrade import consume, level_of, produce, released  # noqa: F401
 
-RELEASE_0_6_0, RELEASE_0_7_0 = "f1abdd5b", "245dbc21"
+# The release whose highest level is below the floor.
+OLD_RELEASE = RELEASES[-2]
 OLD_LEVEL = FLOOR_LEVEL - 1
 
 
@@ -30,7 +31,7 @@ def failed_start(node):
 
 def check_remedy(log):
     assert f"allows only level {OLD_LEVEL}" in log
-    assert "upgrade every node to 0.7.0 first" in log
+    assert "upgrade every node to 0.8.0 first" in log
     assert "stop all nodes" in log
 
 
@@ -74,7 +75,7 @@ def test_a_shared_subscription_of_level_1_continues(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("released", [RELEASE_0_6_0, RELEASE_0_7_0], indirect=True)
+@pytest.mark.parametrize("released", [OLD_RELEASE, LAST_RELEASE], indirect=True)
 def test_an_old_cluster_keeps_serving_when_it_meets_new_nodes(old_cluster, released):  # noqa: F811
     events = Events(old_cluster)
     events.add("before")
@@ -104,7 +105,23 @@ def test_an_old_cluster_keeps_serving_when_it_meets_new_nodes(old_cluster, relea
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("released", [RELEASE_0_6_0], indirect=True)
+def test_a_new_node_hears_old_members_without_tls(request, released, tmp_path):  # noqa: F811
+    cluster = Cluster(tmp_path, 3, {"cluster.secret": SECRET, "cluster.tls": "off"})
+    request.session.clusters.append(cluster)
+    for node in cluster.brokers():
+        run_held(node, released, OLD_LEVEL)
+    upgraded = cluster.start().nodes[1]
+
+    upgraded.stop()
+    del upgraded.command
+    upgraded.settings = {key: value for key, value in upgraded.settings.items() if key != "cluster.tls"}
+    check_remedy(failed_start(upgraded))
+    cluster.kill()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("released", [OLD_RELEASE], indirect=True)
 def test_a_node_that_was_passed_over_serves_only_once_it_is_upgraded(old_cluster):
     first, second, late = old_cluster.brokers()
     events = Events(old_cluster)

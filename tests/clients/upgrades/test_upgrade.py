@@ -182,8 +182,6 @@ def test_cluster_upgrades_node_by_node(request, released, end_cluster):
 
     work("released")
     first, second, last = cluster.brokers()
-    second.settings["cluster.tls"] = "off"
-    first.settings["cluster.tls"] = "prefer"
     for node in (first, second):
         upgrade(cluster, node)
         work(f"node {node.number} upgraded")
@@ -199,7 +197,6 @@ def test_cluster_upgrades_node_by_node(request, released, end_cluster):
     work("one released follower")
     assert level_of(first) == level
 
-    last.settings["cluster.tls"] = "prefer"
     upgrade(cluster, last)
     until(lambda: {level_of(node) for node in cluster.brokers()} == {str(LATEST_LEVEL)}, "the latest level", 30)
     work("all upgraded")

@@ -5,7 +5,7 @@ import pytest
 from harness.api import Api
 from harness.cluster import SECRET, Cluster
 from harness.wait import until
-from upgrades.test_upgrade import consume, produce, released, run_release, upgrade  # noqa: F401
+from upgrades.test_upgrade import consume, produce, released, run_release  # noqa: F401
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
@@ -38,9 +38,12 @@ def test_existing_topics_get_the_durable_defaults(request, released, end_cluster
         produce(cluster, "events", values)
         sent.extend(values)
 
+    send("before the upgrade")
+    cluster.stop()
     for node in nodes:
-        send(f"before node {node.number}")
-        upgrade(cluster, node)
+        del node.command
+    cluster.start()
+    cluster.wait_whole("events")
     until(lambda: min_insync(nodes[0], "events") == "2", "two replicas are required", LIMIT_S, every_s=0.1)
     assert min_insync(nodes[0], "weak") == "1"
 

@@ -17,7 +17,11 @@ from upgrades.test_upgrade import released  # noqa: F401
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
+# The last release that serves at level 6.
+RELEASE_0_7_0 = "245dbc21"
 
+
+@pytest.mark.parametrize("released", [RELEASE_0_7_0], indirect=True)
 @pytest.mark.parametrize("mounted", [0, 2], ids=["at_a_running_broker", "at_that_broker"])
 def test_a_token_waits_for_a_broker_that_was_passed_over(tmp_path, released, mounted):  # noqa: F811
     issuer = Issuer(tmp_path / "issuer")
