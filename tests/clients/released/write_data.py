@@ -4,11 +4,11 @@ import random
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 from unittest.mock import patch
 
 from confluent_kafka import TopicPartition
@@ -40,6 +40,12 @@ class Kind(NamedTuple):
     snapshot: bool = False
 
 
+class LaterWriter(Protocol):
+    def before_restart(self) -> None: ...
+    def after_restart(self) -> None: ...
+    def back_up(self) -> None: ...
+
+
 # By the name of the archive.
 KINDS = {
     "one-node-stopped": Kind(1, killed=False),
@@ -49,7 +55,7 @@ KINDS = {
     "metadata-snapshot": Kind(1, killed=True, snapshot=True),
 }
 # Feature level -> the writer of what it has added.
-LATER_WRITERS = {
+LATER_WRITERS: dict[int, Callable[[Deployment, Contents], LaterWriter]] = {
     2: write_level_2.Writer,
     3: write_level_3.Writer,
     4: write_level_4.Writer,
