@@ -15,7 +15,7 @@ use super::{
     debug, groups, health, links,
     mqtt::{self, act, inspect},
     quotas, records,
-    reply::{Rejection, Reply, as_json},
+    reply::{Reply, as_json},
     revocations, schemas, setup, status, tier, tokens, topics, user_import, user_test, users,
     warnings,
 };

@@ -52,7 +52,7 @@ fn summary(image: &Image, topic: &metadata::Topic, ends: &Ends) -> Topic {
             .count(),
         under_replicated: records().filter(is_short).count(),
         records: ids.iter().map(size).sum(),
-        size_bytes: ids.iter().map(|id| ends.get(id)?.bytes).sum(),
+        size_bytes: ids.iter().map(|id| Some(ends.get(id)?.bytes)).sum(),
         sealed_bytes: records().map(sealed_bytes).sum(),
         tiered_bytes: topic
             .is_tiered()

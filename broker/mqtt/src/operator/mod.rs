@@ -177,8 +177,7 @@ impl MqttAdmin {
             let range = paging.range()?;
             let limit = range.limit;
             let answers = self.ask_all(Request::Clients(of, range)).await;
-            let mut page = page::merge(answers.of(Answer::into_clients), limit);
-            Ok(page)
+            Ok(page::merge(answers.of(Answer::into_clients), limit))
         })
     }
 
