@@ -198,8 +198,9 @@ def test_a_released_cluster_opens_without_a_node_that_is_gone(archive, tmp_path)
             node.wait_ready()
 
         first = deployment.nodes[0]
-        status = first.cluster_status()
-        assert (status["feature_level"], status["feature_level_held_by"]) == (str(FLOOR_LEVEL), str(gone.number))
+        # A node that answers slowly is listed too.
+        until(lambda: first.cluster_status()["feature_level_held_by"] == str(gone.number), "one holder", LIMIT_S, 0.2)
+        assert first.cluster_status()["feature_level"] == str(FLOOR_LEVEL)
 
         # In some fixtures the missing node has stopped last, and so was the only replica in sync.
         until(lambda: first.cluster_status()["fenced"] == str(gone.number), "the missing node is fenced", LIMIT_S, 0.2)
