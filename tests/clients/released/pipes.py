@@ -185,14 +185,18 @@ def _connect_clients(deployment: Deployment) -> list[object]:
     pump = deployment.device("pump").start()
     for topic in ("sensors/pump", "$delayed/3600/sensors/pump"):
         assert pump.publish_message(Message(topic, b"on", 1)) == 0
-    node = deployment.nodes[0]
-    with closing(SimulatedSite((node.host, node.mqtt_port), "outpost")) as site:
-        site.report()
-        site.ping()
+    _report_site(deployment)
     payer = transactional.Librdkafka(deployment.bootstrap, "payer", write_level_2.TIMEOUT_MS)
     payer.write("history", [(0, "open")])
     until(deployment.delayed, "the delayed message is listed", LIMIT_S)
     return [pump, payer]
+
+
+def _report_site(deployment: Deployment) -> None:
+    node = deployment.nodes[0]
+    with closing(SimulatedSite((node.host, node.mqtt_port), "outpost")) as site:
+        site.report()
+        site.ping()
 
 
 def _output(deployment: Deployment, command: str) -> list[str]:
@@ -205,6 +209,10 @@ def _output(deployment: Deployment, command: str) -> list[str]:
     if command.startswith("log dump"):
         # The node writes its checkpoint in the background.
         until(lambda: "\nsynced " in run(*words).stdout, "the checkpoint has the partition", LIMIT_S)
+    if command == "link sites":
+        # On a slow machine, the site counts as silent by now.
+        _report_site(deployment)
+        until(lambda: " state=ok " in deployment.command(*words), "the site's new report", LIMIT_S)
     if command.startswith(LOCAL):
         done = run(*words)
         assert done.returncode == 0, f"{command}: {done.stderr}"
