@@ -3,10 +3,12 @@
 import re
 import shlex
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 
 from harness import tier, transactional
 from harness.records import Message
+from harness.sites import SimulatedSite
 from harness.wait import until
 
 from . import LIMIT_S, metrics, write_level_2
@@ -113,6 +115,15 @@ mqtt rebalance --dry-run
 mqtt rebalance
 cluster config mainstem.log.level=info
 cert list --revoked
+backup {directory}/metadata.backup --without-records
+mqtt publish sensors/cellar --message cold --retain
+mqtt retained list --search CELL
+mqtt sessions list --search POST
+mqtt retained delete --filter sensors/#
+link add centre --url {mqtt} --out sensors/# --remote-prefix site/ --as admin --from earliest --paused --no-check
+link rewind centre --to earliest --dry-run
+link rewind centre --to earliest
+link sites
 """.strip().splitlines()
 SETUP = """version = 1
 
@@ -174,10 +185,18 @@ def _connect_clients(deployment: Deployment) -> list[object]:
     pump = deployment.device("pump").start()
     for topic in ("sensors/pump", "$delayed/3600/sensors/pump"):
         assert pump.publish_message(Message(topic, b"on", 1)) == 0
+    _report_site(deployment)
     payer = transactional.Librdkafka(deployment.bootstrap, "payer", write_level_2.TIMEOUT_MS)
     payer.write("history", [(0, "open")])
     until(deployment.delayed, "the delayed message is listed", LIMIT_S)
     return [pump, payer]
+
+
+def _report_site(deployment: Deployment) -> None:
+    node = deployment.nodes[0]
+    with closing(SimulatedSite((node.host, node.mqtt_port), "outpost")) as site:
+        site.report()
+        site.ping()
 
 
 def _output(deployment: Deployment, command: str) -> list[str]:
@@ -190,6 +209,10 @@ def _output(deployment: Deployment, command: str) -> list[str]:
     if command.startswith("log dump"):
         # The node writes its checkpoint in the background.
         until(lambda: "\nsynced " in run(*words).stdout, "the checkpoint has the partition", LIMIT_S)
+    if command == "link sites":
+        # On a slow machine, the site counts as silent by now.
+        _report_site(deployment)
+        until(lambda: " state=ok " in deployment.command(*words), "the site's new report", LIMIT_S)
     if command.startswith(LOCAL):
         done = run(*words)
         assert done.returncode == 0, f"{command}: {done.stderr}"
