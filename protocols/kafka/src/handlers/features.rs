@@ -31,27 +31,27 @@ const FEATURES: &[Feature] = &[
     // The consumer protocol (KIP-848).
     Feature {
         name: "group.version",
-        levels: [0, 1, 1, 1, 1, 1, 1, 1],
+        levels: [0, 1, 1, 1, 1, 1, 1, 1, 1],
     },
     Feature {
         name: "mainstem.version",
-        levels: [1, 2, 3, 4, 5, 6, 7, 8],
+        levels: [1, 2, 3, 4, 5, 6, 7, 8, 9],
     },
     // Level 25 is Kafka's 4.0-IV3. Consoles choose their features by this level, and know only the
     // levels of older releases.
     Feature {
         name: "metadata.version",
-        levels: [25, 25, 25, 25, 25, 25, 25, 25],
+        levels: [25, 25, 25, 25, 25, 25, 25, 25, 25],
     },
     // Share groups (KIP-932).
     Feature {
         name: "share.version",
-        levels: [0, 0, 1, 1, 1, 1, 1, 1],
+        levels: [0, 0, 1, 1, 1, 1, 1, 1, 1],
     },
     // Java clients use KIP-890 from level 2.
     Feature {
         name: "transaction.version",
-        levels: [0, 2, 2, 2, 2, 2, 2, 2],
+        levels: [0, 2, 2, 2, 2, 2, 2, 2, 2],
     },
 ];
 
