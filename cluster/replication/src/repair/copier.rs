@@ -93,7 +93,7 @@ impl<H: RepairHost> RepairInner<H> {
                     .whole(from, place, ask_facts)
                     .await
                     .map_err(|error| NotCopied::Ask { from, error })?;
-                let begun = log.begin_copy(wanted.segment, wanted.digest(), facts).await;
+                let begun = wanted.begin(log, facts).await;
                 copy.insert(begun.map_err(|error| of_source(from, error))?)
             }
         };

@@ -19,7 +19,8 @@ use std::{
     time::Duration,
 };
 
-use mainstem_log::{DamageKind, SegmentInfo};
+use bytes::Bytes;
+use mainstem_log::{DamageKind, Partition, PartitionError, SegmentInfo};
 use mainstem_metadata::{
     Complete, DiskFault, Image, PartitionRecord, RemoveCopy, SegmentCopy, SegmentRecord,
     SegmentState, Topic,
@@ -47,6 +48,9 @@ pub(super) struct WantedSegment {
     pub(super) is_spare: bool,
     /// True if the segment is held locally and must be rebuilt.
     pub(super) is_corrupt: bool,
+    /// True if the copy may use the disk's margin: the topic is internal, or this node leads the
+    /// partition and needs the segment to trim, compact or upload it.
+    pub(super) is_urgent: bool,
     /// The earliest time at which a spare segment is copied.
     pub(super) not_before: Duration,
 }
@@ -187,6 +191,7 @@ impl PartitionView<'_> {
                     && self.has_holders(segment)
                     && !self.is_moving(segment),
                 is_corrupt: held,
+                is_urgent: self.is_urgent(segment),
                 not_before: Duration::ZERO,
             })
         };
@@ -214,6 +219,13 @@ impl PartitionView<'_> {
             (false, false) if !is_wanted && !self.is_to_replace(segment) => None,
             (false, false) => Some(copy()),
         }
+    }
+
+    /// See [`WantedSegment::is_urgent`].
+    fn is_urgent(&self, segment: &SegmentRecord) -> bool {
+        let open = self.record.active();
+        let leads = open.is_some_and(|open| open.leader == self.me.broker);
+        self.topic.internal || self.requested == Some(segment.id) || (leads && self.needs_history)
     }
 
     /// Returns whether this node should copy a segment of which it is not a replica. The replicas
@@ -303,5 +315,21 @@ impl WantedSegment {
     /// The digest, as a number.
     pub(super) fn digest(&self) -> Option<u128> {
         self.digest.map(digest_of)
+    }
+
+    /// Begins or resumes the copy in `log`, with the `facts` of another copy.
+    pub(super) async fn begin(
+        &self,
+        log: &Partition,
+        facts: Bytes,
+    ) -> Result<mainstem_log::SegmentCopy, PartitionError> {
+        let digest = self.digest();
+        if self.is_corrupt {
+            log.begin_rebuild(self.segment, digest, facts).await
+        } else if self.is_urgent {
+            log.begin_urgent_copy(self.segment, digest, facts).await
+        } else {
+            log.begin_copy(self.segment, digest, facts).await
+        }
     }
 }

@@ -154,17 +154,11 @@ impl<H: RepairHost> Rebuild<'_, H> {
 
     /// Begins the copy with the first sound facts that a source provides.
     async fn begin(&self, sources: &[Source<'_>]) -> Result<SegmentCopy, NotCopied> {
-        let segment = self.wanted.segment;
-        let digest = self.wanted.digest();
         for source in sources {
             let Some(facts) = self.facts(source).await else {
                 continue;
             };
-            let begun = if self.wanted.is_corrupt {
-                self.log.begin_rebuild(segment, digest, facts).await
-            } else {
-                self.log.begin_copy(segment, digest, facts).await
-            };
+            let begun = self.wanted.begin(&self.log, facts).await;
             if let Some(copy) = unless_corrupt(begun)? {
                 return Ok(copy);
             }

@@ -4,10 +4,21 @@
 //! One shard queries the file system periodically on behalf of all shards. The bytes that the
 //! shards have written since are counted once per turn, so a fast writer on a small disk cannot
 //! pass the limit between two checks.
+//!
+//! Copies of sealed segments run beside the appends, and several at a time. Each one claims its bytes
+//! before it begins, and stops if appends take the space meanwhile.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    io,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
-use mainstem_env::Env;
+use mainstem_env::{Env, Fs};
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::sync::Notify;
@@ -19,11 +30,15 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Internal topics, and copies of segments that replace larger ones, may be written until the free
 /// space falls to the limit divided by this number.
-pub(crate) const INTERNAL_PART: u64 = 4;
+const INTERNAL_PART: u64 = 4;
 
 /// Space is scarce below this multiple of the limit. The margin lets a node free space before it
 /// has to reject appends.
 const SCARCE_FACTOR: u64 = 4;
+
+/// A copy leaves this multiple of its size free beyond the limit, until that reaches the level at
+/// which space is scarce. So the short segments of quiet topics are still copied after a flood.
+const COPY_MARGIN_FACTOR: u64 = 32;
 
 /// The interval between checks while appends are rejected and none arrive. So recovery is noticed
 /// even if all producers have given up.
@@ -43,6 +58,27 @@ pub(crate) struct SpaceAlarm {
     scarce: Notify,
     /// Notified when the appended bytes reach [`AlarmState::awaited`].
     grown: Notify,
+    /// The bytes that the copies in flight have yet to write.
+    claimed: AtomicU64,
+}
+
+/// The free space that a copy of a segment must leave.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum CopyReserve {
+    /// The limit, and a margin in which appends go on.
+    Margin,
+    /// The limit below which appends are rejected.
+    Limit,
+    /// The part of the limit that even internal topics leave.
+    Internal,
+}
+
+/// The space that a copy in flight has yet to fill. Released when dropped.
+pub(crate) struct SpaceClaim {
+    alarm: Arc<SpaceAlarm>,
+    bytes: u64,
+    /// The free bytes that the copy must leave.
+    reserve_bytes: u64,
 }
 
 #[derive(Debug, Default)]
@@ -157,6 +193,7 @@ impl SpaceAlarm {
             state: Mutex::default(),
             scarce: Notify::new(),
             grown: Notify::new(),
+            claimed: AtomicU64::new(0),
         }
     }
 
@@ -182,6 +219,44 @@ impl SpaceAlarm {
             }
             grown.await;
         }
+    }
+
+    /// Claims `bytes` for a copy. Blocks.
+    ///
+    /// # Errors
+    /// `StorageFull` unless `reserve` stays free after this copy and all others in flight.
+    pub(crate) fn claim(
+        self: &Arc<Self>,
+        fs: &dyn Fs,
+        bytes: u64,
+        reserve: CopyReserve,
+    ) -> io::Result<SpaceClaim> {
+        let reserve_bytes = match reserve {
+            CopyReserve::Margin => {
+                let margin = bytes.saturating_mul(COPY_MARGIN_FACTOR);
+                let scarce_bytes = self.low_bytes.saturating_mul(SCARCE_FACTOR);
+                self.low_bytes.saturating_add(margin).min(scarce_bytes)
+            }
+            CopyReserve::Limit => self.low_bytes,
+            CopyReserve::Internal => self.low_bytes / INTERNAL_PART,
+        };
+
+        // The claims are read before the disk, so that a concurrent write counts at least once.
+        let others = self.claimed.fetch_add(bytes, Ordering::AcqRel);
+        let claim = SpaceClaim {
+            alarm: self.clone(),
+            bytes,
+            reserve_bytes,
+        };
+        self.require(fs, reserve_bytes.saturating_add(others + bytes))?;
+        Ok(claim)
+    }
+
+    fn require(&self, fs: &dyn Fs, free_bytes: u64) -> io::Result<()> {
+        if fs.space(&self.dir)?.available < free_bytes {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(())
     }
 
     /// Reserves `bytes` for a turn. Returns the free bytes, and whether the space is low. Queries
@@ -258,6 +333,31 @@ impl SpaceAlarm {
                 "disk space recovered: accepting appends again"
             );
         }
+    }
+}
+
+// === impl SpaceClaim ===
+
+impl SpaceClaim {
+    /// Returns a blocking check that fails with `StorageFull` if other writers have reached the
+    /// reserve since the claim.
+    pub(crate) fn reserve_check(&self) -> impl FnOnce(&dyn Fs) -> io::Result<()> + use<> {
+        let alarm = self.alarm.clone();
+        let reserve_bytes = self.reserve_bytes;
+        move |fs| alarm.require(fs, reserve_bytes)
+    }
+
+    /// Releases the claim on `bytes` that are now on the disk.
+    pub(crate) fn note_written(&mut self, bytes: u64) {
+        let released = bytes.min(self.bytes);
+        self.bytes -= released;
+        self.alarm.claimed.fetch_sub(released, Ordering::AcqRel);
+    }
+}
+
+impl Drop for SpaceClaim {
+    fn drop(&mut self) {
+        self.alarm.claimed.fetch_sub(self.bytes, Ordering::AcqRel);
     }
 }
 

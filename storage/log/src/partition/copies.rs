@@ -17,7 +17,7 @@ use super::{
     run_to_completion,
 };
 use crate::{
-    directory::paths,
+    directory::{paths, space::CopyReserve},
     error::{PartitionError, ReadError},
     integrity::{damage::DamageKind, digest::chunk_range, upkeep::repair_segment},
     partition::{
@@ -153,7 +153,8 @@ impl Partition {
     }
 
     /// Begins or resumes a copy of sealed segment `id`, which is not held here. `facts` come from
-    /// another replica's [`Partition::copy_facts`], and `digest` from the metadata.
+    /// another replica's [`Partition::copy_facts`], and `digest` from the metadata. The copy leaves
+    /// appends a margin above [`crate::LogOptions::low_space_bytes`].
     ///
     /// # Errors
     /// [`PartitionError::BadCopy`] if the facts are corrupt, too long, or for another segment or
@@ -166,8 +167,22 @@ impl Partition {
         facts: Bytes,
     ) -> Result<SegmentCopy, PartitionError> {
         let find = |shared: &SharedPartition| lacking(shared, id);
-        let reserve_bytes = self.inner.tools.options.low_space_bytes;
-        begin(&self.inner, find, digest, facts, reserve_bytes).await
+        begin(&self.inner, find, digest, facts, CopyReserve::Margin).await
+    }
+
+    /// Like [`Partition::begin_copy`], but may use the margin, because the node cannot do its work
+    /// without the segment.
+    ///
+    /// # Errors
+    /// As [`Partition::begin_copy`].
+    pub async fn begin_urgent_copy(
+        &self,
+        id: SegmentId,
+        digest: Option<u128>,
+        facts: Bytes,
+    ) -> Result<SegmentCopy, PartitionError> {
+        let find = |shared: &SharedPartition| lacking(shared, id);
+        begin(&self.inner, find, digest, facts, CopyReserve::Limit).await
     }
 
     /// Adds a complete copy to the chain. The batches are verified, the file becomes durable under
@@ -181,8 +196,8 @@ impl Partition {
         self.put_in_chain(copy, false).await
     }
 
-    /// Like [`Partition::begin_copy`], for a sealed segment that is held here and corrupt. The copy
-    /// is written beside the corrupt file, which serves reads until [`Partition::finish_rebuild`].
+    /// Like [`Partition::begin_urgent_copy`], for a sealed segment that is held here and corrupt. The
+    /// copy is written beside the corrupt file, which serves reads until [`Partition::finish_rebuild`].
     ///
     /// # Errors
     /// As [`Partition::begin_copy`]; [`PartitionError::CannotCopy`] if the segment is not held.
@@ -193,8 +208,7 @@ impl Partition {
         facts: Bytes,
     ) -> Result<SegmentCopy, PartitionError> {
         let find = |shared: &SharedPartition| sealed(shared, id, true);
-        let reserve_bytes = self.inner.tools.options.low_space_bytes;
-        begin(&self.inner, find, digest, facts, reserve_bytes).await
+        begin(&self.inner, find, digest, facts, CopyReserve::Limit).await
     }
 
     /// Like [`Partition::add_copy`], but replaces the corrupt file.
@@ -306,13 +320,13 @@ async fn read_chunk(tools: &Tools, segment: Arc<Segment>, number: u32) -> Result
     .await
 }
 
-/// Begins a copy of the segment that `find` returns, if the copy leaves `reserve_bytes` free.
+/// Begins a copy of the segment that `find` returns, if the copy leaves `reserve` free.
 pub(super) async fn begin(
     inner: &PartitionInner,
     find: impl FnOnce(&SharedPartition) -> Result<Arc<Segment>, PartitionError>,
     digest: Option<u128>,
     facts: Bytes,
-    reserve_bytes: u64,
+    reserve: CopyReserve,
 ) -> Result<SegmentCopy, PartitionError> {
     let opened = {
         // The lock keeps a concurrent drop of the segment from leaving a file behind.
@@ -321,7 +335,7 @@ pub(super) async fn begin(
         let tools = inner.tools.clone();
         let id = segment.id;
         chain::blocking(inner, move || {
-            SegmentCopy::open(&tools, segment, digest, &facts, reserve_bytes)
+            SegmentCopy::open(&tools, segment, digest, &facts, reserve)
         })
         .await?
         .ok_or(PartitionError::BadCopy(id))?

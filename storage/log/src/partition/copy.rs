@@ -21,7 +21,10 @@ use twox_hash::XxHash3_128;
 
 use super::{Tools, cut::io_of, producer_snapshot::PRODUCER_STATE_BYTES_MAX};
 use crate::{
-    directory::paths,
+    directory::{
+        paths,
+        space::{CopyReserve, SpaceClaim},
+    },
     error::PartitionError,
     integrity::{
         digest::{CHUNK_BYTES, chunk_count, chunk_is, chunk_range, digest_of_chunks},
@@ -71,6 +74,8 @@ pub struct SegmentCopy {
     /// sync. A failed sync may have left these bytes only in the page cache, so the prefix is
     /// written again.
     doubtful_bytes: u64,
+    /// `None` if the file was complete from the start.
+    claim: Option<SpaceClaim>,
 }
 
 /// A copy with all batches verified, which is durable but not yet renamed.
@@ -108,7 +113,8 @@ impl SegmentCopy {
     ///
     /// # Errors
     /// [`PartitionError::BadCopy`], with nothing written, if the bytes do not match the chunk's
-    /// length and digest. After [`PartitionError::Io`] this copy is unusable.
+    /// length and digest. After [`PartitionError::Io`], which is also the result if the disk has
+    /// filled up meanwhile, this copy is unusable.
     pub async fn put(&mut self, number: u32, bytes: Bytes) -> Result<(), PartitionError> {
         if !self.missing.contains(&number) {
             return Ok(());
@@ -129,10 +135,15 @@ impl SegmentCopy {
         let file = self.file.clone();
         let fs = self.tools.env.fs.clone();
         let path = self.named.clone();
+        let check_reserve = self.claim.as_ref().map(SpaceClaim::reserve_check);
         let write = move || {
             if XxHash3_128::oneshot(&bytes) != digest && !planted(Bug::UncheckedCopy) {
                 return Ok(false);
             }
+            if let Some(check_reserve) = check_reserve {
+                check_reserve(&*fs)?;
+            }
+
             let start = u64::from(number) * CHUNK_BYTES;
             file.write_all_vectored_at(&[IoSlice::new(&bytes)], start)?;
             if syncs {
@@ -147,6 +158,10 @@ impl SegmentCopy {
             return Err(rejected);
         }
 
+        let written = self.chunk_bytes(number);
+        if let Some(claim) = &mut self.claim {
+            claim.note_written(written);
+        }
         self.missing.remove(&number);
         Ok(())
     }
@@ -172,14 +187,14 @@ impl SegmentCopy {
         self.put(number, merged.into()).await
     }
 
-    /// Opens the file for a copy of `segment`. The copy must leave `reserve_bytes` free. Returns
+    /// Opens the file for a copy of `segment`. The copy must leave `reserve` free. Returns
     /// `None` if the facts do not match the segment. Blocks.
     pub(super) fn open(
         tools: &Tools,
         segment: Arc<Segment>,
         digest: Option<u128>,
         facts: &[u8],
-        reserve_bytes: u64,
+        reserve: CopyReserve,
     ) -> io::Result<Option<Self>> {
         let spec = segment.spec();
         let Some(contents) = decode_facts(tools, &spec, digest, facts) else {
@@ -197,11 +212,8 @@ impl SegmentCopy {
 
         let there = file.len()?;
         let bytes = contents.header.bytes;
-        let room = fs.space(&tools.options.dir)?.available;
         let wanted = bytes.saturating_sub(there);
-        if room < wanted.saturating_add(reserve_bytes) {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
+        let claim = tools.alarm.claim(&*fs, wanted, reserve)?;
         if there > bytes {
             file.set_len(bytes)?;
         }
@@ -220,6 +232,7 @@ impl SegmentCopy {
             producer_state: Some(contents.dedupe),
             created_wall_ms: contents.header.created_wall_ms,
             doubtful_bytes: 0,
+            claim: Some(claim),
             unsynced: 0,
         }))
     }
@@ -297,6 +310,7 @@ impl SegmentCopy {
             producer_state,
             created_wall_ms: created_wall_ms.unwrap_or_else(|| tools.env.wall_ms()),
             doubtful_bytes,
+            claim: None,
             missing: BTreeSet::new(),
             unsynced: 0,
         };

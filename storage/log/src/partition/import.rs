@@ -64,7 +64,7 @@ impl Partition {
         let state = ProducerState::new(expiry_ms(&tools.options));
         let facts = index_file::encode(&header, &chunks, &index, &state);
 
-        let mut copy = self.begin_copy(id, digest, facts.into()).await?;
+        let mut copy = self.begin_urgent_copy(id, digest, facts.into()).await?;
         for number in 0..chunks.len() as u32 {
             let start = number as usize * CHUNK_BYTES as usize;
             let end = start + copy.chunk_bytes(number) as usize;

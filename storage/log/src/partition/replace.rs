@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     compaction::{CompactError, Replacement, repack},
-    directory::space::INTERNAL_PART,
+    directory::space::CopyReserve,
     error::PartitionError,
     partition::{
         shared::{SharedPartition, Status},
@@ -99,8 +99,8 @@ impl Partition {
             Ok(Arc::new(Segment::not_held(&shared.name, &shared.dir, &new)))
         };
         // A replacement frees space, which a full disk needs most, so the reserve is smaller.
-        let reserve_bytes = self.inner.tools.options.low_space_bytes / INTERNAL_PART;
-        copies::begin(&self.inner, unknown, Some(digest), facts, reserve_bytes).await
+        let reserve = CopyReserve::Internal;
+        copies::begin(&self.inner, unknown, Some(digest), facts, reserve).await
     }
 
     /// Verifies a complete copy of a compacted segment that the metadata does not know, and makes

@@ -5,6 +5,7 @@
 
 pub(crate) mod crashes;
 mod producer_state;
+mod space;
 
 use std::{path::PathBuf, sync::Arc};
 
