@@ -232,5 +232,7 @@ def test_a_followers_disk_holds_the_flood_at_the_leader(cluster):
         assert [reason for reason in reasons if reason.startswith("Node 3") and COMMAND in reason]
         assert_never_full(follower)
 
+        # The leader's segments are larger than the follower's whole disk.
         limit(leader)
-        flood.wait_for_more(20)
+        flood.wait_for_more(200)
+        assert_never_full(follower)

@@ -46,8 +46,8 @@ enum NotCommitted {
 }
 
 /// Waits for `log.cleaner.backoff.ms`, which may change meanwhile. Returns early if an upload waits
-/// for a repack, the disk share waits for a trim, or an internal topic is due for a roll. Returns
-/// false if the node stops.
+/// for a repack, the disk share or a held topic may wait for a trim, or an internal topic is due for a
+/// roll. Returns false if the node stops.
 async fn back_off(cleaner: &Cleaner, repacker: &Repacker) -> bool {
     let maintenance = &cleaner.maintenance;
     let node = &maintenance.node;
@@ -60,6 +60,7 @@ async fn back_off(cleaner: &Cleaner, repacker: &Repacker) -> bool {
 
         let is_awaited = repacker.take_awaited()
             || cleaner.share.awaits_trim()
+            || maintenance.floods.holds_any()
             || cleaner.early_rolls.is_due(maintenance);
         if !goes_on || is_awaited || left <= PAUSE {
             return goes_on;

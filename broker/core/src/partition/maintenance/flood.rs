@@ -12,6 +12,10 @@
 //! A flood can fill a small disk between two timer ticks. So the disk is also checked whenever the
 //! log has grown by a small part of it, and the log itself rejects the append that finds the disk
 //! nearly full.
+//!
+//! A topic with `retention.bytes` has left the share. But its leader sizes segments and times
+//! retention by its own disk, which may be far larger than a follower's. So a follower also holds such
+//! a topic while it is far above its limit, and the hold makes the leader apply the limit at once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,12 +26,12 @@ use std::{
 
 use mainstem_admin_types::topic_text::TopicText;
 use mainstem_log::SegmentInfo;
-use mainstem_metadata::{Command, FeatureLevel, Image, PartitionRecord, Topic};
+use mainstem_metadata::{Command, FeatureLevel, Image, PartitionRecord, Topic, TopicOrigin};
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex, TopicId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::{Maintenance, disk_share};
+use super::{Maintenance, disk_share, spans};
 
 /// The longest time between two checks of the disk.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -143,6 +147,12 @@ fn exceeds_limit(segments: &[SegmentInfo], limit: u64) -> bool {
     }
 }
 
+/// Whether `retention.bytes` of `limit` trims these segments.
+fn is_oversized(segments: &[SegmentInfo], limit: u64) -> bool {
+    let bytes = segments.iter().map(|segment| segment.bytes).sum();
+    spans::excess_of(bytes, limit).is_some()
+}
+
 /// Records this broker's held topics in the metadata after each check that differs from the record.
 async fn report_holds(maintenance: Arc<Maintenance>) {
     let node = &maintenance.node;
@@ -176,6 +186,11 @@ impl Floods {
     pub(super) fn is_held(&self, topic: TopicId) -> bool {
         self.all.lock().contains(&topic)
     }
+
+    /// Whether the publishers of any local partition wait.
+    pub(super) fn holds_any(&self) -> bool {
+        !self.all.lock().is_empty()
+    }
 }
 
 // === impl FloodGuard ===
@@ -191,7 +206,7 @@ impl FloodGuard {
         loop {
             self.check_disk();
             self.restrict_appends();
-            if !floods.all.lock().is_empty() {
+            if floods.holds_any() {
                 floods.sizes_due.notify_one();
             }
 
@@ -283,7 +298,9 @@ impl FloodGuard {
         for topic in image.topics_by_id.values() {
             if disk_share::shared_percent(&self.maintenance.partitions, topic).is_some() {
                 sharing.push((topic, self.bytes_on_disk(topic)));
-            } else if held.contains(&topic.id) && self.awaits_retention(topic) {
+            } else if (held.contains(&topic.id) && self.any_partition(topic, exceeds_limit))
+                || self.has_outrun_retention(topic, budget)
+            {
                 largest.push(topic);
             }
         }
@@ -310,15 +327,24 @@ impl FloodGuard {
             .sum()
     }
 
-    /// Whether `retention.bytes` is about to delete a segment of the topic.
-    fn awaits_retention(&self, topic: &Topic) -> bool {
+    /// Whether a topic that MQTT has created is far above its `retention.bytes`, and takes more than
+    /// `budget` of this disk.
+    fn has_outrun_retention(&self, topic: &Topic, budget: u64) -> bool {
+        topic.origin == TopicOrigin::Mqtt
+            && self.any_partition(topic, is_oversized)
+            && self.bytes_on_disk(topic) > budget
+    }
+
+    /// Whether the topic has `retention.bytes`, and `is_over` is true of that limit and the segments of
+    /// a local partition.
+    fn any_partition(&self, topic: &Topic, is_over: fn(&[SegmentInfo], u64) -> bool) -> bool {
         let Some(limit) = self.maintenance.size_limit_of(topic) else {
             return false;
         };
 
         partitions_of(topic)
             .filter_map(|(id, _)| self.maintenance.node.log.partition(id))
-            .any(|partition| exceeds_limit(&partition.segments(), limit))
+            .any(|partition| is_over(&partition.segments(), limit))
     }
 
     /// Reports a change of this node's held topics in the log and in the metrics.

@@ -139,7 +139,11 @@ pub(crate) fn expired(spans: &[Span], limits: Limits, time: &Timeline) -> usize 
 /// segment's rest costs less than the trim frees.
 pub(super) fn excess(spans: &[Span], limits: Limits) -> Option<u64> {
     let limit = u64::try_from(limits.bytes).ok()?;
-    let bytes: u64 = spans.iter().map(|span| span.bytes).sum();
+    excess_of(spans.iter().map(|span| span.bytes).sum(), limit)
+}
+
+/// Like [`excess`], for a partition of `bytes` with a `retention.bytes` of `limit`.
+pub(super) fn excess_of(bytes: u64, limit: u64) -> Option<u64> {
     Some(bytes.saturating_sub(limit)).filter(|excess| *excess > limit.max(EXCESS_BYTES_MIN))
 }
 
