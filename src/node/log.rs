@@ -101,6 +101,7 @@ fn log_options(deps: &NodeDeps) -> LogOptions {
         scrub_bytes_per_second: storage.scrub_bytes_per_second,
         scrub_interval: Duration::from_secs(storage.scrub_interval_hours.saturating_mul(3600)),
         proof_file: Some(config.data_dir.join(INCARNATION_FILE)),
+        is_in_cluster: config.cluster.listen_address().is_some(),
         ..LogOptions::new(config.data_dir.join("log"))
     }
 }

@@ -311,6 +311,10 @@ pub enum LogError {
     /// the lost records.
     #[error("the active segment {0} has a corrupt end, or its journal is missing")]
     TailLost(PathBuf),
+    /// A start has dropped intact journal records, which may have been acknowledged, and may have
+    /// belonged to the active segment. [`crate::OnLoss::Fail`] opens the segment without them.
+    #[error("the active segment {0} may lack records that followed a corrupt one in its journal")]
+    JournalDropped(PathBuf),
     /// A metric with the same name is already registered.
     #[error("failed to register metrics: {0}")]
     Metrics(#[from] prometheus::Error),

@@ -61,6 +61,9 @@ pub struct LogOptions {
     /// a journal missing deletes this file before forgetting the journal, so that the loss still
     /// shows if the start is interrupted.
     pub proof_file: Option<PathBuf>,
+    /// True if other nodes may hold segments that this log lacks. The directory records that for
+    /// [`crate::verify`].
+    pub is_in_cluster: bool,
 }
 
 /// Whether a journal begins a sync while earlier ones are in flight.
@@ -101,6 +104,7 @@ impl LogOptions {
             scrub_bytes_per_second: 0,
             scrub_interval: Duration::from_secs(7 * 24 * 60 * 60),
             proof_file: None,
+            is_in_cluster: false,
         }
     }
 

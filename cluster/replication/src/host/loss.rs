@@ -80,16 +80,20 @@ impl Host {
                 options.on_loss = OnLoss::Fail;
                 log.open_partition(spec, options).await?
             }
-            Err(error @ (LogError::ActiveSegmentLost(_) | LogError::TailLost(_))) => {
+            Err(
+                error @ (LogError::ActiveSegmentLost(_)
+                | LogError::TailLost(_)
+                | LogError::JournalDropped(_)),
+            ) => {
                 tracing::error!(
                     partition = %spec.name, %error,
                     "this replica has lost records; unless another one has them, the partition \
                      continues behind a gap"
                 );
-                options.on_loss = if matches!(error, LogError::TailLost(_)) {
-                    OnLoss::Fail
-                } else {
+                options.on_loss = if matches!(error, LogError::ActiveSegmentLost(_)) {
                     OnLoss::Salvage
+                } else {
+                    OnLoss::Fail
                 };
                 self.report_loss(spec.id, open.id).await?;
                 skips_reserved = false;

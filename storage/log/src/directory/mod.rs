@@ -13,15 +13,13 @@ pub(crate) mod paths;
 pub(crate) mod space;
 pub(crate) mod trash;
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-};
+use std::{io, path::Path};
 
-use mainstem_env::{Env, Fs};
+use mainstem_env::{Env, Fs, OpenMode};
 
 use crate::{
     error::{FormatDamage, LogError},
+    options::LogOptions,
     recovery::checkpoint::{self, Checkpoint},
 };
 
@@ -37,14 +35,20 @@ const FORMAT_BYTES_MAX: usize = 4096;
 /// returns the id of the previous run, if that run stopped cleanly.
 pub(crate) async fn prepare(
     env: &Env,
-    dir: PathBuf,
+    options: &LogOptions,
     must_exist: bool,
 ) -> Result<(Option<u128>, Checkpoint), LogError> {
     let this = env.clone();
+    let dir = options.dir.clone();
+    let is_in_cluster = options.is_in_cluster;
     env.blocking("log-start", move || {
         let fs = &*this.fs;
         // The format is checked before anything is changed.
         check_or_make(fs, &dir, must_exist)?;
+        if is_in_cluster {
+            mark_as_in_cluster(fs, &dir);
+        }
+
         let mark = paths::marker(&dir);
         let clean_run = take_mark(fs, &mark).map_err(LogError::io(&mark))?;
         fs.sync_dir(&dir).map_err(LogError::io(&dir))?;
@@ -55,6 +59,18 @@ pub(crate) async fn prepare(
     })
     .await
     .ok_or(LogError::Closed)?
+}
+
+/// Leaves the file by which `verify` knows a cluster's directory. A full disk must not stop the
+/// start, so a failure is only logged.
+fn mark_as_in_cluster(fs: &dyn Fs, dir: &Path) {
+    let path = paths::cluster(dir);
+    if let Err(error) = fs.open(&path, OpenMode::Create) {
+        tracing::warn!(
+            path = %path.display(), %error,
+            "failed to create a file: `log verify` may report other nodes' segments as missing"
+        );
+    }
 }
 
 // === format ===

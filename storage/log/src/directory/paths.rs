@@ -6,6 +6,7 @@
 //! <dir>/scrub                                              how far the scrub is
 //! <dir>/format                                             version; there once the rest is
 //! <dir>/clean-shutdown                                     there only after a clean stop
+//! <dir>/cluster                                            empty; other nodes may hold segments
 //! <dir>/journal/<shard>.ring                               what is not yet synced in its segment
 //! <dir>/trash/<wall clock ms>-...                         what metadata did not name, kept rings
 //! <dir>/partitions/<topic uuid>/<index>/<20-digit base>-<segment uuid>.log   batches
@@ -13,6 +14,7 @@
 //!                                                                     .snap  active, recovery point
 //!                                                                     .log.copy  being copied here
 //! <dir>/partitions/<topic uuid>/<index>/producer-state     at the active segment's base, if tiered
+//! <dir>/partitions/<topic uuid>/<index>/journal-dropped    empty; may have lost its last records
 //! ```
 //! Files that end in `.deleted` or `.tmp` are left over from an interrupted operation. Each file
 //! has exactly one valid spelling. A file with another spelling is never looked up, and counts as
@@ -35,6 +37,8 @@ pub(crate) const SPARE: &str = "spare";
 pub(crate) const COPY: &str = "copy";
 /// The full name of the producer state snapshot in a tiered partition's directory.
 pub(crate) const PRODUCER_STATE: &str = "producer-state";
+/// The full name of the empty file that marks a partition whose journal has dropped intact records.
+pub(crate) const JOURNAL_DROPPED: &str = "journal-dropped";
 
 pub(crate) fn partitions(dir: &Path) -> PathBuf {
     dir.join("partitions")
@@ -93,6 +97,11 @@ pub(crate) fn parse_ring(name: &str) -> Result<usize, UnknownName> {
 /// Returns the file that holds the format version.
 pub(crate) fn format(dir: &Path) -> PathBuf {
     dir.join("format")
+}
+
+/// Returns the empty file that shows that the log belongs to a node of a cluster.
+pub(crate) fn cluster(dir: &Path) -> PathBuf {
+    dir.join("cluster")
 }
 
 pub(crate) fn marker(dir: &Path) -> PathBuf {

@@ -21,7 +21,8 @@
 //! # Invariants
 //! - On some disks a few records are in flight at once ([`overlap`]). Each has a sync of its own, and
 //!   they **complete in order**. So no record after a missing or torn one was acknowledged, and
-//!   replay ignores them all. A record without a sync is in flight alone, so the next sync covers it.
+//!   replay drops them all ([`dropped`]). A record without a sync is in flight alone, so the next
+//!   sync covers it.
 //! - Linux reports a write error once for each open file. So records that are in flight together
 //!   never share an open file, and each one's file was opened before the record was written.
 //! - Each record states which earlier records were durable. If such a record is unreadable, that is
@@ -40,6 +41,7 @@
 //! records (`record.rs`) follow in a circle (`ring.rs`). `<dir>/journal/<shard>.ring` is created
 //! when the first partition of the shard needs the journal.
 
+mod dropped;
 mod file;
 mod header;
 mod inspect;

@@ -23,6 +23,7 @@ use mainstem_record::{Offset, PartitionId, SegmentId};
 use tokio::sync::oneshot;
 
 use super::{
+    dropped::DroppedRecords,
     file::{self, RingFile},
     record::{ENTRY_BYTES, Entry, HEAD_BYTES},
     scan,
@@ -60,6 +61,14 @@ pub(crate) struct Plan {
     /// The newest synced point of each partition, with the base offset of the point's segment.
     pub(crate) points: BTreeMap<PartitionId, (SyncedPoint, Offset)>,
     rings: Rings,
+    /// The records that are not replayed, by shard.
+    dropped: BTreeMap<usize, DroppedRecords>,
+}
+
+/// A ring that is not marked empty.
+pub(crate) struct OpenRing {
+    ring: RingFile,
+    dropped: Option<DroppedRecords>,
 }
 
 /// The rings to clean up after replay.
@@ -98,12 +107,26 @@ pub(crate) async fn replay(
         for shard in in_use {
             report_if_missing(&*fs, &paths::ring(&root, shard), &points)?;
         }
+        let plan = look(&*fs, &root, shards, ring_bytes)?;
+
+        for (shard, dropped) in &plan.dropped {
+            dropped.report();
+            if let Err(error) = dropped.mark_partitions(&*fs, &root, *shard, shards) {
+                tracing::error!(
+                    path = %dropped.path.display(), %error,
+                    "failed to mark the partitions that may have lost records: the journal counts \
+                     as missing"
+                );
+                points.set_journal_lost();
+            }
+        }
+
         if let Some(path) = proof_file
             && points.is_journal_lost()
         {
             remove_durably(&*fs, &path).map_err(LogError::io(&path))?;
         }
-        look(&*fs, &root, shards, ring_bytes)
+        Ok::<_, LogError>(plan)
     });
     let mut plan = plan.await.ok_or(LogError::Closed)??;
 
@@ -190,8 +213,12 @@ fn look(fs: &dyn Fs, dir: &Path, shards: usize, ring_bytes: u64) -> Result<Plan,
         let file = fs
             .open(&path, OpenMode::ReadWrite)
             .map_err(LogError::io(&path))?;
-        if let Some(ring) = plan_ring_replay(file, &path, &mut plan)? {
-            plan.rings.open.push(ring);
+        let Some(OpenRing { ring, dropped }) = plan_ring_replay(file, &path, &mut plan)? else {
+            continue;
+        };
+        plan.rings.open.push(ring);
+        if let Some(dropped) = dropped {
+            plan.dropped.insert(shard, dropped);
         }
     }
 
@@ -204,7 +231,7 @@ pub(crate) fn plan_ring_replay(
     file: Arc<dyn File>,
     path: &Path,
     plan: &mut Plan,
-) -> Result<Option<RingFile>, LogError> {
+) -> Result<Option<OpenRing>, LogError> {
     let header = file::read_header(&*file, path)?;
     if !header.open {
         return Ok(None);
@@ -219,6 +246,7 @@ pub(crate) fn plan_ring_replay(
     let live = scan::live(found).map_err(|lost| hole(lost.sequence, lost.position))?;
 
     let mut points = BTreeMap::new();
+    let mut replayed = 0;
     for found in &live.records {
         let record = scan::read(&*file, found.position, &found.head, header.bytes);
         let (head, entries) = record
@@ -261,7 +289,16 @@ pub(crate) fn plan_ring_replay(
         if is_torn {
             break;
         }
+        replayed += 1;
     }
+
+    let named = points.keys().copied().collect();
+    let ring = RingFile {
+        path: path.to_owned(),
+        file,
+        header,
+    };
+    let dropped = DroppedRecords::find(&ring, &live, replayed, named).map_err(io)?;
 
     for (id, point) in points {
         let newest = plan.points.entry(id).or_insert(point);
@@ -270,8 +307,7 @@ pub(crate) fn plan_ring_replay(
         }
     }
 
-    let path = path.to_owned();
-    Ok(Some(RingFile { path, file, header }))
+    Ok(Some(OpenRing { ring, dropped }))
 }
 
 /// Drops the payload above `position`, at which a later entry shows that the segment ended.

@@ -28,6 +28,10 @@ pub(crate) struct Live {
     pub(crate) records: Vec<FoundRecord>,
     /// The sequence up to which all records were durable. Later records may be torn.
     pub(crate) durable: u64,
+    /// The sequence after `records`, which no readable record has.
+    pub(crate) end: u64,
+    /// The readable records above `end`, in write order.
+    pub(crate) beyond: Vec<FoundRecord>,
 }
 
 /// A durable record that can no longer be read.
@@ -92,11 +96,13 @@ pub(crate) fn live(mut found: BTreeMap<u64, FoundRecord>) -> Result<Live, Hole> 
 
     let durable = newest.durable;
     let mut records = Vec::new();
+    let mut beyond = Vec::new();
     let mut expected = newest.trim.max(1);
     let mut position = None;
     for (sequence, found) in found.split_off(&expected) {
         if sequence > expected && (expected <= durable || !planted(Bug::ReplayPastGap)) {
-            break;
+            beyond.push(found);
+            continue;
         }
         let blocks = record::blocks_of(found.head.entries, found.head.payload);
         position = Some(found.position + blocks * BLOCK_BYTES as u64);
@@ -110,5 +116,10 @@ pub(crate) fn live(mut found: BTreeMap<u64, FoundRecord>) -> Result<Live, Hole> 
             position,
         });
     }
-    Ok(Live { records, durable })
+    Ok(Live {
+        records,
+        durable,
+        end: expected,
+        beyond,
+    })
 }

@@ -147,7 +147,7 @@ impl Log {
         let fs = PatientFs::new(&env);
         let env = env.with_fs(fs.clone());
 
-        let (clean_run, checkpoint) = prepare(&env, options.dir.clone(), must_exist).await?;
+        let (clean_run, checkpoint) = prepare(&env, &options, must_exist).await?;
         let checkpoint = Arc::new(checkpoint);
         replay(&env, &options, &checkpoint).await?;
         let overlap = Overlap::choose(&env, &options).await;
@@ -653,7 +653,7 @@ impl std::fmt::Debug for Log {
 ///
 /// The result must not change while the log runs, because replay needs all entries of a partition in
 /// one journal. A start replays and empties all journals first, so it may differ from the last run's.
-fn shard_number(id: PartitionId, shards: usize) -> usize {
+pub(crate) fn shard_number(id: PartitionId, shards: usize) -> usize {
     let first = XxHash3_64::oneshot(id.topic.0.as_bytes()) % shards as u64;
     (first as usize + id.index.0.unsigned_abs() as usize) % shards
 }

@@ -196,7 +196,10 @@ impl LogInner {
             .iter()
             .all(|entry| match paths::parse_segment(&entry.name) {
                 Ok((base, _, kind)) => base < end || entry.len == 0 || kind == paths::SNAPSHOT,
-                Err(_) => entry.name.starts_with(paths::PRODUCER_STATE),
+                Err(_) => {
+                    entry.name.starts_with(paths::PRODUCER_STATE)
+                        || entry.name == paths::JOURNAL_DROPPED
+                }
             });
         if is_all_tiered {
             remove_dir(fs, &dir)

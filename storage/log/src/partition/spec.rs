@@ -53,7 +53,7 @@ pub enum OnLoss {
     /// [`OnLoss::Fail`].
     RejectMissing,
     /// For the only replica: opening fails with the same error also if the file is short or
-    /// corrupt.
+    /// corrupt, and with [`crate::LogError::JournalDropped`] if the journal may have lost its records.
     Reject,
     /// Every valid batch is kept. The owner has recorded the loss, so no offset will be reused.
     Salvage,

@@ -503,6 +503,15 @@ impl Opening<'_> {
         if is_lost {
             return Err(LogError::TailLost(self.path.clone()));
         }
+
+        // One of several replicas is verified against the others (R46). If the page cache has
+        // survived, the file has everything that the journal had.
+        if open.on_loss == OnLoss::Reject && !open.is_intact {
+            let mark = self.dir.join(paths::JOURNAL_DROPPED);
+            if self.options.fs.exists(&mark).map_err(LogError::io(&mark))? {
+                return Err(LogError::JournalDropped(self.path.clone()));
+            }
+        }
         Ok(())
     }
 

@@ -176,6 +176,10 @@ pub(crate) fn recover(
         }
     }
 
+    // The owner has recorded the loss by now, or does not need to.
+    let mark = dir.join(paths::JOURNAL_DROPPED);
+    remove_file(&*options.fs, &mark).map_err(LogError::io(&mark))?;
+
     let ends = ends_of(spec, end);
     dedupe.transactions.spanning.remove_below(ends.log_start);
     Ok(Recovered {
@@ -320,7 +324,7 @@ fn tidy(
             rubbish.push(path);
             continue;
         }
-        if entry.name == paths::PRODUCER_STATE {
+        if entry.name == paths::PRODUCER_STATE || entry.name == paths::JOURNAL_DROPPED {
             continue;
         }
 

@@ -151,9 +151,12 @@ impl Checker<'_> {
                 }
                 _ => {
                     self.torn_tail(&path, link);
-                    let problem = Problem::Hole {
-                        before: name(&before),
-                        after: name(&next),
+                    let before = name(&before);
+                    let after = name(&next);
+                    let problem = if self.is_in_cluster {
+                        Problem::NotHeld { before, after }
+                    } else {
+                        Problem::Hole { before, after }
                     };
                     self.found(Finding::new(dir, problem).of(end, next.base));
                 }

@@ -174,6 +174,14 @@ pub enum Problem {
         /// The name of the file after the gap.
         after: String,
     },
+    /// Like [`Problem::Hole`], on a node of a cluster, which need not hold every segment.
+    #[error("offset gap between segments {before} and {after}; another node may hold the records")]
+    NotHeld {
+        /// The name of the file before the gap.
+        before: String,
+        /// The name of the file after the gap.
+        after: String,
+    },
 }
 
 /// The counts of checked items and of findings.
@@ -234,6 +242,7 @@ impl Problem {
             | Self::UnknownFile
             | Self::Vanished
             | Self::MaybeDeleted { .. }
+            | Self::NotHeld { .. }
             | Self::Overlap { .. } => Severity::Note,
         }
     }

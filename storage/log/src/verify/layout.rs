@@ -121,7 +121,7 @@ pub(super) fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Listing> {
     let mut segments: BTreeMap<(Offset, SegmentId), SegmentFiles> = BTreeMap::new();
     for entry in fs.read_dir(dir)? {
         let path = dir.join(&entry.name);
-        if entry.name == paths::PRODUCER_STATE {
+        if entry.name == paths::PRODUCER_STATE || entry.name == paths::JOURNAL_DROPPED {
             continue;
         }
 

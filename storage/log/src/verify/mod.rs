@@ -7,7 +7,8 @@
 //!
 //! The files alone do not show which partitions and segments the metadata knows. The check detects
 //! a hole between two segments, and a missing segment that is recorded as synced. The check cannot
-//! detect the loss of a partition's first segments, or of a whole partition.
+//! detect the loss of a partition's first segments, or of a whole partition. In a cluster, a hole
+//! between intact segments is only a note, because another node may hold the segment.
 //!
 //! Before a file is reported as missing, the partition is listed again, and `checkpoint` and the
 //! journals are read again. If a write of `checkpoint` has failed, the check goes by
@@ -54,6 +55,8 @@ use crate::{
 struct Checker<'a> {
     fs: &'a dyn Fs,
     summary: Summary,
+    /// True if the log belongs to a node of a cluster.
+    is_in_cluster: bool,
     /// The journal payloads that the next start would write into segments.
     pieces: BTreeMap<Target, Vec<Piece>>,
     /// The base offsets of the segments whose synced points the journals have.
@@ -100,6 +103,7 @@ impl<'a> Checker<'a> {
         Self {
             fs,
             summary: Summary::default(),
+            is_in_cluster: false,
             pieces: BTreeMap::new(),
             bases: BTreeMap::new(),
             missing: Vec::new(),
@@ -120,6 +124,9 @@ impl<'a> Checker<'a> {
             };
             self.found(Finding::new(paths::format(dir), Problem::Format { reason }));
         }
+
+        let cluster = paths::cluster(dir);
+        self.is_in_cluster = self.fs.exists(&cluster).map_err(LogError::io(&cluster))?;
 
         // Read the checkpoint before the segments, so that the segments must hold at least the
         // recorded data, however much is appended meanwhile.

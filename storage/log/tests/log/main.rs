@@ -13,6 +13,7 @@ mod concurrent;
 mod copies;
 mod descriptors;
 mod directory;
+mod dropped;
 mod faults;
 mod gate;
 mod golden;

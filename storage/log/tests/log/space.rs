@@ -22,20 +22,20 @@ use crate::{
 
 /// Keeps log lines of the levels info and above: level, and fields as text.
 #[derive(Clone, Default)]
-struct Lines(Arc<Mutex<Vec<(Level, String)>>>);
+pub(crate) struct Lines(Arc<Mutex<Vec<(Level, String)>>>);
 
 struct Text(String);
 
 impl Lines {
     /// Keeps the lines that this thread logs during `work`.
-    fn keep_during(&self, work: impl FnOnce()) {
+    pub(crate) fn keep_during(&self, work: impl FnOnce()) {
         // While only one subscriber exists, another test's thread that reaches a log statement first
         // switches that statement off for the whole process.
         let _second = tracing::Dispatch::new(self.clone());
         tracing::subscriber::with_default(self.clone(), work);
     }
 
-    fn take(&self) -> Vec<(Level, String)> {
+    pub(crate) fn take(&self) -> Vec<(Level, String)> {
         std::mem::take(&mut *self.0.lock())
     }
 }

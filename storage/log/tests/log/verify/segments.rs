@@ -71,6 +71,34 @@ fn hole_between_segments_is_damage_and_names_the_neighbours() {
     }
 }
 
+#[test]
+fn in_a_cluster_a_hole_is_a_note_and_a_missing_synced_segment_is_damage() {
+    let fs = memory();
+    three_segments(&fs);
+    run(async {
+        let options = mainstem_log::LogOptions {
+            is_in_cluster: true,
+            ..options()
+        };
+        start(&fs, options).await;
+    });
+
+    fs.remove_file(&file_of("log", 1)).unwrap();
+    assert_eq!(damage(&*fs).len(), 1, "the index file shows a loss");
+
+    fs.remove_file(&file_of("idx", 1)).unwrap();
+    let (summary, findings) = check(&*fs);
+    assert_eq!(summary.damage, 0, "{findings:?}");
+    let gap = findings
+        .iter()
+        .find(|finding| matches!(finding.problem, Problem::NotHeld { .. }));
+    let offsets = (Offset(3 * BATCHES as i64), Offset(6 * BATCHES as i64));
+    assert_eq!(gap.unwrap().offsets, Some(offsets));
+
+    fs.remove_file(&file_of("log", 2)).unwrap();
+    assert_eq!(damage(&*fs).len(), 1, "the active segment was synced");
+}
+
 /// When the power of the only replica is cut, offsets that may have been read are not used again.
 #[test]
 fn hole_that_an_unclean_recovery_leaves_is_no_damage() {
