@@ -46,7 +46,11 @@ use crate::{
     topics::{TopicAdmin, configs::ConfigAdmin},
 };
 pub use crate::{
-    partition::{changes::PartitionChanges, leading::leads_since, sizes::StoredSizes},
+    partition::{
+        changes::PartitionChanges,
+        leading::{has_led_since, leads_since},
+        sizes::StoredSizes,
+    },
     topics::name::is_legal_topic_name,
 };
 

@@ -52,6 +52,13 @@ pub fn leads_since(record: &PartitionRecord, me: Member, since: LeaderEpoch) -> 
     is_led && unbroken && is_known
 }
 
+/// Like [`leads_since`], but also true if the epoch `since` has left the chain, as after retention,
+/// tiering or the roll of an empty segment.
+pub fn has_led_since(record: &PartitionRecord, me: Member, since: LeaderEpoch) -> bool {
+    let is_unbroken = record.led_since.is_some_and(|first| first <= since);
+    leads_since(record, me, if is_unbroken { record.epoch() } else { since })
+}
+
 /// Checks the leader epoch that a client claims. An epoch of -1 is not checked. An older epoch
 /// passes only if the same incarnation of `leader` has led ever since.
 pub(crate) fn check_epoch(
@@ -64,9 +71,7 @@ pub(crate) fn check_epoch(
         return Err(ErrorCode::UnknownLeaderEpoch);
     }
     let is_current = claimed == LeaderEpoch::NONE || claimed == present;
-    // Retention, tiering and the roll of an empty segment take epochs out of the chain.
-    let is_unbroken = record.led_since.is_some_and(|since| since <= claimed);
-    if is_current || leads_since(record, leader, if is_unbroken { present } else { claimed }) {
+    if is_current || has_led_since(record, leader, claimed) {
         Ok(())
     } else {
         Err(ErrorCode::FencedLeaderEpoch)

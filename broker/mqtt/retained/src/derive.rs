@@ -184,7 +184,7 @@ impl Retained {
         }
     }
 
-    /// Runs the derive task of a source.
+    /// Runs the derive task of a source. Each round moves a cursor forward, or waits.
     pub(super) async fn derive(self: Arc<Self>, source: Arc<Source>) {
         let mut loaded_since = None;
         let mut deferred = DeferredEntries::new(&self);
@@ -195,7 +195,12 @@ impl Retained {
             {
                 // Another leader may have stored later entries and deletions since.
                 deferred.clear();
-                source.rewind_to_deferred();
+                if source.rewind_to_deferred() {
+                    // A failed partition stays readable without a leader, and would be scanned and
+                    // rewound without end.
+                    let woken = source.wake.notified();
+                    let _ = self.core.env.timeout(RETRY_PAUSE, woken).await;
+                }
             }
             let Ok(partition) = self.core.partitions.partition(source.id) else {
                 source.wake.notified().await;

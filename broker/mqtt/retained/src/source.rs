@@ -11,7 +11,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_broker_core::{Core, core::leads_since, tier::upload::LocalReader};
+use mainstem_broker_core::{Core, tier::upload::LocalReader};
 use mainstem_broker_mqtt_base::{
     PublishError,
     limits::{APPLY_WAIT, RETRY_PAUSE},
@@ -113,8 +113,9 @@ pub struct Pending {
 /// Whether this node has led a partition without a break since an epoch.
 pub(super) fn has_led_since(core: &Core, id: PartitionId, since: LeaderEpoch) -> bool {
     let image = core.image();
-    let record = image.partition(id);
-    record.is_some_and(|record| leads_since(record, core.me(), since))
+    image
+        .partition(id)
+        .is_some_and(|record| mainstem_broker_core::core::has_led_since(record, core.me(), since))
 }
 
 // === impl Flagged ===
@@ -338,15 +339,18 @@ impl Source {
             .send_modify(|flagged| flagged.deferred_from = None);
     }
 
-    /// Has the records scanned again whose deferred entries were dropped.
-    pub(super) fn rewind_to_deferred(&self) {
+    /// Has the records scanned again whose deferred entries were dropped. Returns false if there
+    /// were none.
+    pub(super) fn rewind_to_deferred(&self) -> bool {
         let mut state = self.state.lock();
+        let has_deferred = self.flagged.borrow().deferred_from.is_some();
         self.flagged.send_modify(|flagged| {
             if let Some(from) = flagged.deferred_from.take() {
                 flagged.scanned = state.mark.map_or(from, |mark| mark.max(from));
                 state.tracked = None;
             }
         });
+        has_deferred
     }
 
     /// Whether there are deferred entries that a reader or the mark waits for. With `is_urgent`, any

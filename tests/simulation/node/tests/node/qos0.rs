@@ -4,19 +4,25 @@
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::{AtomicUsize, Ordering},
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
 use mainstem_env::Clock as _;
-use mainstem_record::Batches;
-use mainstem_simulation::{Dice, HostId, Seeds, SimFs, World};
+use mainstem_log::Partition;
+use mainstem_metadata::Command;
+use mainstem_record::{Batches, PartitionId, PartitionIndex, UNCLEAN_GAP};
+use mainstem_simulation::{Dice, Faults, HostId, Seeds, SimFs, World};
 
 use crate::{
     actors::Subscriber,
     kafka::{self, Gone, Kafka, NONE},
     mqtt::{Mqtt, Packet},
-    node::{self, Door},
+    node::{self, Door, Node},
     nodes::Nodes,
     seeds,
     world::CLIENTS,
@@ -115,6 +121,30 @@ impl Site {
                 .unwrap();
             self.sleep(50).await;
         }
+    }
+
+    /// Retains a state at QoS 0, whose entry is deferred until somebody needs it.
+    async fn retain_deferred(&self, value: &str) {
+        let (mut device, _) = Mqtt::connect(&self.door, "meter", true).await.unwrap();
+        device.retain_at_qos_0(STATE, value).await.unwrap();
+        self.sleep(1000).await;
+    }
+
+    /// Returns the first node, and its replica of the topic.
+    fn first_replica(&self) -> (Arc<Node>, Partition) {
+        let (.., node) = self.nodes.borrow().living().remove(0);
+        let topic = node.metadata().image().topic(TOPIC).unwrap().id;
+        let index = PartitionIndex(0);
+        let partition = node.log.partition(PartitionId { topic, index }).unwrap();
+        (node, partition)
+    }
+
+    fn registrations(&self) -> usize {
+        let commands = self.nodes.borrow().commands();
+        commands
+            .iter()
+            .filter(|command| matches!(command, Command::RegisterBroker { .. }))
+            .count()
     }
 
     async fn cut_power(&self) {
@@ -326,4 +356,80 @@ fn a_partition_that_syncs_everything_loses_nothing_and_gets_no_gap() {
             assert!(site.records().await.into_keys().eq(0..31), "{flush}");
         });
     }
+}
+
+#[test]
+fn dropped_journal_records_leave_a_gap_also_if_the_start_is_killed() {
+    for killed_after_ms in (0..30).step_by(3) {
+        mainstem_simulation::run(2, |world| async move {
+            let site = Site::start(&world, 1, 1, &[]).await;
+            site.publish(1, 3).await;
+            let topic = site.first_replica().1.id().topic;
+            site.nodes.borrow_mut().power_cut(ONE);
+
+            // The log's own tests show when a replay leaves this mark.
+            let mark = format!("/data/log/partitions/{}/0/journal-dropped", topic.0);
+            site.nodes.borrow().install(&mark, &[]);
+            let latency = Duration::from_millis(2);
+            site.nodes.borrow_mut().set_disk_latency(ONE, latency);
+            site.nodes.borrow_mut().start(ONE);
+            // From its registration on, the node takes a kill for an intact restart.
+            while site.registrations() < 2 {
+                site.sleep(1).await;
+            }
+            site.sleep(killed_after_ms).await;
+            site.nodes.borrow_mut().kill(ONE);
+            site.start_all().await;
+
+            site.publish(1, 1).await;
+            let offsets: Vec<i64> = site.records().await.into_keys().collect();
+            assert_eq!(offsets, [0, 1, 2, UNCLEAN_GAP], "{killed_after_ms}");
+        });
+    }
+}
+
+/// A task that spins stops the simulated time, so this test and the next one fail by not ending.
+#[test]
+fn deferred_retained_message_outlasts_the_roll_of_an_empty_segment() {
+    mainstem_simulation::run(3, |world| async move {
+        let site = Site::start(&world, 1, 1, &[]).await;
+        site.retain_deferred("first").await;
+        site.nodes.borrow_mut().kill(ONE);
+        site.start_all().await;
+
+        // The log follows the metadata only after some writes.
+        let latency = Duration::from_millis(5);
+        site.nodes.borrow_mut().set_disk_latency(ONE, latency);
+        let (node, partition) = site.first_replica();
+        let empty = partition.segments().pop().unwrap();
+        assert_eq!(empty.bytes, 0);
+        let partitions = &node.broker.core().partitions;
+        partitions.roll(partition.id(), empty.id).await.unwrap();
+
+        site.sleep(1000).await;
+        assert_eq!(site.retained().await.as_deref(), Some("first"));
+    });
+}
+
+#[test]
+fn deferred_retained_message_outlasts_a_failed_partition() {
+    mainstem_simulation::run(4, |world| async move {
+        let site = Site::start(&world, 1, 1, &[]).await;
+        site.retain_deferred("first").await;
+        site.sleep(5200).await;
+
+        let disk = site.nodes.borrow().disk(ONE).unwrap();
+        disk.set_faults(Faults {
+            write: Some((10, io::ErrorKind::Other)),
+            set_len: true,
+            ..Faults::default()
+        });
+        site.publish(1, 1).await;
+        site.sleep(3000).await;
+        assert!(site.first_replica().1.has_failed());
+
+        disk.set_faults(Faults::default());
+        site.cut_power().await;
+        assert_eq!(site.retained().await.as_deref(), Some("first"));
+    });
 }
