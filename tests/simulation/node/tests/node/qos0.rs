@@ -123,16 +123,19 @@ impl Site {
         }
     }
 
-    /// Retains a state at QoS 0, whose entry is deferred until somebody needs it.
+    /// Replaces a retained state at QoS 0, so that its entry is deferred until somebody needs it.
     async fn retain_deferred(&self, value: &str) {
         let (mut device, _) = Mqtt::connect(&self.door, "meter", true).await.unwrap();
-        device.retain_at_qos_0(STATE, value).await.unwrap();
-        self.sleep(1000).await;
+        for value in ["replaced", value] {
+            device.retain_at_qos_0(STATE, value).await.unwrap();
+            self.sleep(1000).await;
+        }
     }
 
-    /// Returns the first node, and its replica of the topic.
-    fn first_replica(&self) -> (Arc<Node>, Partition) {
-        let (.., node) = self.nodes.borrow().living().remove(0);
+    /// Returns the topic's leader, and its replica.
+    fn leading_replica(&self) -> (Arc<Node>, Partition) {
+        let mut living = self.nodes.borrow().living().into_iter();
+        let (.., node) = living.find(|(host, ..)| *host == self.leader()).unwrap();
         let topic = node.metadata().image().topic(TOPIC).unwrap().id;
         let index = PartitionIndex(0);
         let partition = node.log.partition(PartitionId { topic, index }).unwrap();
@@ -364,7 +367,7 @@ fn dropped_journal_records_leave_a_gap_also_if_the_start_is_killed() {
         mainstem_simulation::run(2, |world| async move {
             let site = Site::start(&world, 1, 1, &[]).await;
             site.publish(1, 3).await;
-            let topic = site.first_replica().1.id().topic;
+            let topic = site.leading_replica().1.id().topic;
             site.nodes.borrow_mut().power_cut(ONE);
 
             // The log's own tests show when a replay leaves this mark.
@@ -392,21 +395,25 @@ fn dropped_journal_records_leave_a_gap_also_if_the_start_is_killed() {
 #[test]
 fn deferred_retained_message_outlasts_the_roll_of_an_empty_segment() {
     mainstem_simulation::run(3, |world| async move {
-        let site = Site::start(&world, 1, 1, &[]).await;
+        let site = Site::start(&world, 3, 3, &[]).await;
         site.retain_deferred("first").await;
-        site.nodes.borrow_mut().kill(ONE);
-        site.start_all().await;
+
+        // The next leader begins an empty segment, and defers the entry again.
+        let former = site.leader();
+        site.nodes.borrow_mut().kill(former);
+        site.sleep(15_000).await;
+        let leader = site.leader();
 
         // The log follows the metadata only after some writes.
         let latency = Duration::from_millis(5);
-        site.nodes.borrow_mut().set_disk_latency(ONE, latency);
-        let (node, partition) = site.first_replica();
+        site.nodes.borrow_mut().set_disk_latency(leader, latency);
+        let (node, partition) = site.leading_replica();
         let empty = partition.segments().pop().unwrap();
         assert_eq!(empty.bytes, 0);
         let partitions = &node.broker.core().partitions;
         partitions.roll(partition.id(), empty.id).await.unwrap();
 
-        site.sleep(1000).await;
+        site.start_all().await;
         assert_eq!(site.retained().await.as_deref(), Some("first"));
     });
 }
@@ -426,7 +433,7 @@ fn deferred_retained_message_outlasts_a_failed_partition() {
         });
         site.publish(1, 1).await;
         site.sleep(3000).await;
-        assert!(site.first_replica().1.has_failed());
+        assert!(site.leading_replica().1.has_failed());
 
         disk.set_faults(Faults::default());
         site.cut_power().await;
