@@ -11,7 +11,7 @@
 
 use mainstem_admin_types::{attention::Severity, topic_text::TopicText};
 
-use crate::{Started, advertised};
+use crate::{Started, advertised, warnings::counted};
 
 /// Lists a node's own advisories. Listeners that share a file each report that file.
 pub(super) fn of_node(node: &Started) -> Vec<(Severity, TopicText)> {
@@ -50,6 +50,15 @@ pub(super) fn of_node(node: &Started) -> Vec<(Severity, TopicText)> {
             "{key} is empty, so any client that reaches the listener can claim any address; list the proxies"
         );
         add_plain(Severity::Note, text);
+    }
+
+    let without_room = node.core.replication.segments_without_room();
+    if without_room > 0 {
+        let text = format!(
+            "the disk has no room for the missing replicas of {}; free space, or limit a topic's retention.bytes",
+            counted(without_room, "segment")
+        );
+        add_plain(Severity::Degraded, text);
     }
 
     let held = node.core.maintenance.describe_held_topics();

@@ -277,6 +277,11 @@ impl Replication {
         self.repair.awaits_rebuild(id, segment)
     }
 
+    /// Returns the number of sealed segments that this node should copy, and has no room for.
+    pub fn segments_without_room(&self) -> usize {
+        self.repair.segments_without_room()
+    }
+
     /// Returns this broker's id and incarnation.
     pub fn me(&self) -> Member {
         self.host.me()

@@ -148,6 +148,8 @@ struct RepairInner<H> {
     tiered_copies: OnceLock<Box<dyn TieredCopies>>,
     /// The locally corrupt segments whose rebuild has failed.
     not_rebuilt: Mutex<BTreeSet<SegmentId>>,
+    /// The missing segments whose last copy has failed for lack of disk space.
+    without_room: Mutex<BTreeSet<SegmentId>>,
     /// The local remnants of segments that have no complete copy anywhere.
     remnants: Mutex<BTreeMap<(PartitionId, SegmentId), Remnant>>,
     stop: CancellationToken,
@@ -186,6 +188,7 @@ impl<H: RepairHost> Repair<H> {
             tiered: OnceLock::new(),
             tiered_copies: OnceLock::new(),
             not_rebuilt: Mutex::default(),
+            without_room: Mutex::default(),
             remnants: Mutex::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
@@ -211,6 +214,10 @@ impl<H: RepairHost> Repair<H> {
     /// the request until the copy exists.
     pub(crate) fn request(&self, id: PartitionId, segment: SegmentId) {
         self.inner.requested.lock().insert(id, segment);
+    }
+
+    pub(crate) fn segments_without_room(&self) -> usize {
+        self.inner.without_room.lock().len()
     }
 
     /// Makes the object store a source of rebuilds. Only the first call counts.

@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
     sync::Arc,
     time::Duration,
 };
@@ -111,6 +112,7 @@ impl<H: RepairHost> Worker<H> {
                     look.set(env.sleep_until_tick(LOOK_EVERY));
                     self.repair.inner.sweep_staged().await;
                     self.repair.inner.sweep_remnants();
+                    self.forget_unwanted();
                     let mut ids = self.look_for_damage();
                     ids.extend(self.look_at_brokers());
                     self.requested = std::mem::take(&mut *self.repair.inner.requested.lock());
@@ -277,6 +279,18 @@ impl<H: RepairHost> Worker<H> {
         self.repair.inner.not_rebuilt.lock().remove(&segment);
     }
 
+    /// Stops reporting a lack of room for the segments that are no longer wanted.
+    fn forget_unwanted(&self) {
+        let mut without_room = self.repair.inner.without_room.lock();
+        if without_room.is_empty() {
+            return;
+        }
+
+        let wanted = self.wanted.values().flatten();
+        let segments: BTreeSet<SegmentId> = wanted.map(|wanted| wanted.segment).collect();
+        without_room.retain(|segment| segments.contains(segment));
+    }
+
     fn show_missing(&self) {
         let missing = self.wanted.values().map(Vec::len).sum::<usize>();
         let gauge = &self.repair.inner.metrics.missing;
@@ -426,6 +440,18 @@ impl<H: RepairHost> Worker<H> {
         self.running.remove(&segment);
         if looked {
             self.looked_at.insert(segment);
+        }
+
+        let lacks_room = matches!(
+            &result,
+            Err(NotCopied::Log(PartitionError::Io(
+                io::ErrorKind::StorageFull
+            )))
+        );
+        if lacks_room {
+            self.repair.inner.without_room.lock().insert(segment);
+        } else {
+            self.repair.inner.without_room.lock().remove(&segment);
         }
 
         let metrics = &self.repair.inner.metrics;
