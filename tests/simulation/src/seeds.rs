@@ -3,11 +3,13 @@
 use std::{
     cell::Cell,
     collections::{BTreeMap, BTreeSet},
+    fs,
     io::Write as _,
     ops::Range,
     panic::{self, AssertUnwindSafe},
+    path::PathBuf,
     sync::{
-        Once,
+        Arc, Once,
         mpsc::{self, RecvTimeoutError},
     },
     time::Duration,
@@ -19,8 +21,8 @@ use parking_lot::Mutex;
 /// How often a run tells how far it is.
 const TELLS: Duration = Duration::from_secs(30);
 
-/// How long one seed may take: it never ends if its tasks ask each other without a pause, since
-/// simulated time passes only while all of them wait.
+/// How long one seed may take on its [`ThreadClock`]: it never ends if its tasks ask each other
+/// without a pause, since simulated time passes only while all of them wait.
 const SEED_MAX: Duration = Duration::from_secs(600);
 
 /// Seeds that may fail before a run ends: one cause can have many.
@@ -39,7 +41,7 @@ thread_local! {
 pub struct Seeds {
     /// In `make test`.
     pub short: u64,
-    /// With `BROKER_LONG`, as `make test-long` runs the tests in a module `seeded` or `durability`.
+    /// With `BROKER_LONG`, which `make test-long` sets for every test.
     pub long: u64,
 }
 
@@ -54,11 +56,20 @@ struct Progress<'a> {
 #[derive(Default)]
 struct State {
     begun: u64,
-    /// Seeds under way, and since when.
-    running: BTreeMap<u64, Duration>,
+    /// The running seeds, each with the clock of its thread and the time on it when the seed began.
+    running: BTreeMap<u64, (ThreadClock, Duration)>,
     done: u64,
     failed: BTreeSet<u64>,
     told: Duration,
+}
+
+/// A clock that stands still while a thread waits for a core, so that a busy machine does not make
+/// a seed look stuck. It counts the thread's CPU time, and the time that a deadlock blocks it.
+#[derive(Clone)]
+struct ThreadClock {
+    real: Arc<RealClock>,
+    /// The kernel's statistics of the thread. Without them, this clock shows the real time.
+    schedstat: Option<PathBuf>,
 }
 
 /// The seeds that a test runs: `count` of them from 0 on, or the one of `BROKER_SEED`, which a
@@ -113,14 +124,15 @@ fn run_seeds(name: &str, seeds: Range<u64>, one: impl Fn(u64) + Sync) -> u64 {
             let works = works.clone();
             scope.spawn(move || {
                 let _works = works;
-                while let Some(seed) = progress.next() {
+                let clock = ThreadClock::of_this_thread();
+                while let Some(seed) = progress.next(&clock) {
                     progress.ended(seed, fails(|| one(seed)));
                 }
             });
         }
         drop(works);
         while over.recv_timeout(TELLS) == Err(RecvTimeoutError::Timeout) {
-            if let Some(seed) = progress.stuck() {
+            if let Some(seed) = progress.stuck(SEED_MAX) {
                 // Its thread can't be ended otherwise; and a test's output is kept until its end.
                 let _ = writeln!(
                     std::io::stderr(),
@@ -165,24 +177,25 @@ impl<'a> Progress<'a> {
     }
 
     /// The next seed; `None` when all have begun, or too many have failed.
-    fn next(&self) -> Option<u64> {
+    fn next(&self, clock: &ThreadClock) -> Option<u64> {
         let mut state = self.state.lock();
         let seed = self.seeds.start + state.begun;
         if seed >= self.seeds.end || state.failed.len() >= FAILED_MAX {
             return None;
         }
         state.begun += 1;
-        state.running.insert(seed, self.clock.now());
+        state.running.insert(seed, (clock.clone(), clock.now()));
         Some(seed)
     }
 
-    /// A seed that takes longer than any should.
-    fn stuck(&self) -> Option<u64> {
-        let now = self.clock.now();
+    /// A seed that has taken longer than `limit`.
+    fn stuck(&self, limit: Duration) -> Option<u64> {
         let state = self.state.lock();
-        let mut running = state.running.iter();
-        let stuck = running.find(|(_, began)| now.saturating_sub(**began) > SEED_MAX);
-        stuck.map(|(seed, _)| *seed)
+        state
+            .running
+            .iter()
+            .find(|(_, (clock, began))| clock.now().saturating_sub(*began) > limit)
+            .map(|(seed, _)| *seed)
     }
 
     fn ended(&self, seed: u64, fails: bool) {
@@ -204,6 +217,29 @@ impl<'a> Progress<'a> {
                 self.name
             );
         }
+    }
+}
+
+// === impl ThreadClock ===
+
+impl ThreadClock {
+    fn of_this_thread() -> Self {
+        Self {
+            real: Arc::default(),
+            // The resolved path means the same thread when another one reads it.
+            schedstat: fs::canonicalize("/proc/thread-self/schedstat").ok(),
+        }
+    }
+
+    fn now(&self) -> Duration {
+        let waited = self.waited_for_core().unwrap_or_default();
+        self.real.now().saturating_sub(waited)
+    }
+
+    fn waited_for_core(&self) -> Option<Duration> {
+        let fields = fs::read_to_string(self.schedstat.as_ref()?).ok()?;
+        let nanoseconds = fields.split(' ').nth(1)?.parse().ok()?;
+        Some(Duration::from_nanos(nanoseconds))
     }
 }
 
@@ -239,7 +275,30 @@ fn fails(work: impl FnOnce()) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{range_of, run_seeds};
+    use std::{fs, thread, time::Duration};
+
+    use super::{Progress, ThreadClock, range_of, run_seeds};
+
+    #[test]
+    fn seed_is_stuck_while_it_blocks_but_not_while_it_waits_for_a_core() {
+        let name = format!("mainstem-schedstat-{}", std::process::id());
+        let schedstat = std::env::temp_dir().join(name);
+        fs::write(&schedstat, "0 0 1\n").expect("a temporary file");
+        let clock = ThreadClock {
+            schedstat: Some(schedstat.clone()),
+            ..ThreadClock::of_this_thread()
+        };
+        let progress = Progress::new("one", 7..8);
+        let limit = Duration::from_millis(10);
+
+        assert_eq!(progress.next(&clock), Some(7));
+        thread::sleep(2 * limit);
+        assert_eq!(progress.stuck(limit), Some(7));
+
+        fs::write(&schedstat, "0 3600000000000 2\n").expect("a temporary file");
+        assert_eq!(progress.stuck(limit), None);
+        fs::remove_file(schedstat).expect("the file exists");
+    }
 
     #[test]
     fn run_goes_on_after_failed_seeds_and_names_them() {
