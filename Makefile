@@ -25,7 +25,8 @@ CLIENTS = BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests --dist loadfile 
 .NOTPARALLEL:
 .PHONY: help run demo cluster build build-static build-tarball build-profile package package-test image-test print-binary tools test test-durability test-long test-scheduler test-binary \
 	test-properties unit clients clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt docs \
-	test-extra switches quick-rust simulations smoke slow-rust extra-rust extra-clients durability-rust durability-clients
+	test-extra switches quick-rust simulations smoke slow-rust extra-rust extra-clients durability-rust durability-clients \
+	linted-build lint-files clippy arrows
 
 ##@ Build and run
 
@@ -104,14 +105,13 @@ SIMULATIONS = package(mainstem-simulation-*)
 NEEDS_TOOLS = test(/\bneeds_tools::/)
 SLOW = test(/\bslow::/)
 DURABILITY = test(/\bdurability::/)
-SEEDED = test(/\bseeded::/)
 QUICK = not ($(NEEDS_TOOLS) | $(SLOW))
 
 # Simulations run in virtual time, so they can use what the other tests leave of the cores.
 test: tools ## test every feature once, with real clients; needs Python, and no root
 	@./scripts/install-clients python
 	@$(MAKE) -s test-binary
-	@./scripts/beside simulations 'switches quick-rust smoke'
+	@./scripts/beside 'low: simulations' 'switches quick-rust smoke'
 
 switches:
 	@./scripts/check-test-switches "$(TEST_BINARY)"
@@ -146,20 +146,21 @@ extra-clients:
 DURABILITY_FILES = test_cluster_chaos.py test_cluster_drain.py test_cluster_power.py test_cluster_rolling.py \
 	test_tier_upload.py test_transactions_chaos.py test_mqtt_qos2_chaos.py test_slow_syncs.py
 test-durability: clients-install test-binary ## the long tests that look for lost data, on the test binary: about 10 minutes
-	@./scripts/beside durability-rust durability-clients
+	@./scripts/beside 'low: durability-rust' durability-clients
 
 durability-rust:
 	@BROKER_LONG=1 $(NEXTEST) $(BESIDE_CLIENTS) -E '$(DURABILITY)'
 
+# A node chooses tokio's scheduler only above four cores, so the other client tests of CI do not cover it.
 durability-clients:
-	@BROKER_SEED=$(or $(BROKER_SEED),1) $(CLIENTS) -n 2 -m long $(DURABILITY_FILES)
+	@BROKER_SCHEDULER=$(or $(BROKER_SCHEDULER),tokio) BROKER_SEED=$(or $(BROKER_SEED),1) $(CLIENTS) -n 2 -m long $(DURABILITY_FILES)
 
+# It selects every Rust test, so that the long seeds of none can be forgotten.
 # Its client tests run the release binary. They mostly wait, so three files run at a time.
 test-long: test-binary build clients-install test-scheduler ## more seeds, planted bugs, rule switches, the client matrix, 20 faults
 	@./scripts/need-tools strace
 	@./scripts/check-test-switches "$(TEST_BINARY)" "$(BINARY)"
-	@BROKER_LONG=1 $(NEXTEST) --workspace --profile background --run-ignored only
-	@BROKER_LONG=1 $(NEXTEST) --workspace --profile background -E '$(SEEDED) | $(DURABILITY)'
+	@BROKER_LONG=1 $(NEXTEST) --workspace --profile background --run-ignored all
 	@for scheduler in mainstem tokio; do BROKER_SCHEDULER=$$scheduler $(NEXTEST) $(call only,mainstem) --test end_to_end || exit; done
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests test_matrix.py
 	@BROKER_BINARY="$(BINARY)" BROKER_SEED=$(or $(BROKER_SEED),1) ./scripts/client-tests -n 3 --dist loadfile -m long --ignore test_matrix.py
@@ -174,6 +175,10 @@ test-scheduler: tools ## the model check of the scheduler's wake-ups
 # The binary with debug assertions and overflow checks, from the same libraries as the tests.
 test-binary: tools
 	@$(CARGO) build --locked --workspace --bin mainstem --tests
+
+# `make test-binary` and `make clippy` in one pass of the compiler. No later build of CI uses incremental state.
+linted-build: tools
+	@WITH_CLIPPY=1 NO_INCREMENTAL=1 $(CARGO) build --locked --keep-going --workspace --lib --bins --tests --examples
 
 unit: tools ## run the Rust tests; of one crate with CRATE=broker, by name with FILTER=text
 	@$(if $(filter-out tests mainstem-tests mainstem,$(CRATE)),,./scripts/need-tools strace)
@@ -243,15 +248,22 @@ bench-cluster: build clients-install ## three nodes beside three Kafka brokers (
 
 ##@ Tidy up
 
-# rustfmt, clippy, licences and bans, dependency arrows, actionlint, ruff and mypy, tsc and eslint.
-lint: tools ## check formatting, lints and licences
+lint: lint-files clippy arrows ## check formatting, lints and licences
+
+# The checks that compile nothing: rustfmt, licences and bans, actionlint, ruff and mypy, tsc and eslint.
+lint-files: tools
 	@cargo fmt --all --check
-	@$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	@$(CARGO) deny --log-level error check bans licenses sources
-	@$(NEXTEST) $(call only,tests) --status-level fail --test arrows
 	@./scripts/lint-workflows
 	@./scripts/lint-python
 	@./scripts/console check
+
+clippy: tools
+	@$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
+
+# The direction of the dependencies between the crates.
+arrows: tools
+	@$(NEXTEST) $(call only,tests) --status-level fail --test arrows
 
 fmt: ## format everything
 	@cargo fmt --all

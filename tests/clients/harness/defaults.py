@@ -2,8 +2,10 @@
 
 A test about one of these subjects gets the product's defaults with the marker `default_journals` or `default_timers`.
 A module whose tests share a node or a cluster needs the marker in its `pytestmark`.
+BROKER_SCHEDULER sets `mainstem.scheduler`.
 """
 
+import os
 from collections.abc import Collection
 
 # A node preallocates a journal for each core, which at the default size is most of what a test writes.
@@ -23,6 +25,8 @@ def choose(markers: Collection[str]) -> None:
         current.update(SMALL_JOURNALS)
     if "default_timers" not in markers:
         current.update(PATIENT_TIMERS)
+    if scheduler := os.environ.get("BROKER_SCHEDULER"):
+        current["mainstem.scheduler"] = scheduler
 
 
 def require_default_timers(settings: Collection[str]) -> None:

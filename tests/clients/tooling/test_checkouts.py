@@ -39,10 +39,10 @@ def program(printed):
     return f'fn main() {{ print!("{{}}", {printed}); }}'
 
 
-def cargo(root, *arguments, script="scripts/cargo"):
+def cargo(root, *arguments, script="scripts/cargo", **variables):
     directories = ("CARGO_TARGET_DIR", "CARGO_BUILD_BUILD_DIR")
     environment = {name: value for name, value in os.environ.items() if name not in directories}
-    environment |= {"XDG_CACHE_HOME": str(root.parent / "cache"), "ROCKSDB_LIB_DIR": str(root.parent)}
+    environment |= {"XDG_CACHE_HOME": str(root.parent / "cache"), "ROCKSDB_LIB_DIR": str(root.parent)} | variables
     return subprocess.run([script, *arguments], cwd=root, env=environment, capture_output=True, text=True)
 
 
@@ -95,6 +95,29 @@ def test_clippy_checks_an_older_checkout_itself(checkout):
     assert cargo(clean, "clippy", "--offline", "--", "-D", "warnings").returncode == 0
     done = cargo(faulty, "clippy", "--offline", "--", "-D", "warnings")
     assert done.returncode != 0 and "clippy::len-zero" in done.stderr
+
+
+def linted_build(root):
+    return cargo(root, "build", "--offline", WITH_CLIPPY="1")
+
+
+@pytest.mark.parametrize(
+    ("printed", "lint"), [("vec![1].len() == 0", "clippy::len-zero"), ("std::process::id()", "disallowed-methods")]
+)
+def test_a_build_with_clippy_fails_on_a_warning_in_a_crate_that_was_compiled_before(checkout, printed, lint):
+    root = checkout("faulty", printed)
+    (root / "clippy.toml").write_text('disallowed-methods = ["std::process::id"]')
+    run(root)
+    done = linted_build(root)
+    assert done.returncode != 0 and lint in done.stderr
+
+
+def test_nothing_is_compiled_again_after_a_build_with_clippy(checkout):
+    root = checkout("clean", 1)
+    (root / "clippy.toml").touch()
+    assert linted_build(root).returncode == 0
+    assert run(root) == ("1", [])
+    assert "Compiling" not in linted_build(root).stderr
 
 
 def test_no_path_of_another_checkout_stays_compiled_in(checkout):
