@@ -1,5 +1,6 @@
 """A broker for each test module, its log kept, and the matrix of clients at the end of the run."""
 
+import gc
 import os
 import shutil
 import tempfile
@@ -14,6 +15,18 @@ from harness.demo import Demo
 from harness.secured import SecuredNode
 
 KEPT = []
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keeps the garbage collector off the imported modules. Searching them is a third of the time of a collection."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(hookwrapper=True)

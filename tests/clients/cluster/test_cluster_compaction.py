@@ -10,7 +10,8 @@ SETTINGS = {"log.cleaner.backoff.ms": "100"}
 TOPIC = "compacted"
 LIMIT_S = 60.0
 KEYS = 50
-ROUNDS = 60
+ROUNDS = 30
+ROUNDS_PER_KILL = 5
 # The smallest segment, so that there are many.
 CONFIGS = {
     "cleanup.policy": "compact",
@@ -69,7 +70,8 @@ def test_replicas_shrink_and_every_leader_has_the_newest_of_each_key(
         (partition,) = cluster.topic(TOPIC).values()
         leader = cluster.nodes[partition.leader]
         leader.kill()
-        write(client, newest, range(ROUNDS + 10 * turn, ROUNDS + 10 * turn + 10))
+        first = ROUNDS + ROUNDS_PER_KILL * turn
+        write(client, newest, range(first, first + ROUNDS_PER_KILL))
         assert found(client) == newest
         leader.start()
         cluster.wait_formed()

@@ -62,6 +62,15 @@ def site(tmp_path_factory):
     return directory
 
 
+@pytest.fixture(scope="module")
+def search_page(chromium, site):
+    """One page for all searches, because loading the index takes seconds."""
+    with chromium.new_page() as page:
+        page.goto(f"{(site / 'index.html').as_uri()}?search=backup")
+        expect(page.locator("#mdbook-searchresults a").first).to_be_visible()
+        yield page
+
+
 @pytest.fixture
 def small_root(tmp_path):
     """A repository with the real scripts and a manual of a few pages."""
@@ -81,13 +90,15 @@ def append(path, text):
 
 
 @pytest.mark.parametrize("term", SEARCHES)
-def test_a_search_finds_the_right_page_first_or_second(chromium, site, term):
-    with chromium.new_page() as page:
-        page.goto(f"{(site / 'index.html').as_uri()}?search={term}")
-        results = page.locator("#mdbook-searchresults a")
-        expect(results.first).to_be_visible()
-        found = [urlsplit(link.get_attribute("href")) for link in results.all()[:8]]
+def test_a_search_finds_the_right_page_first_or_second(search_page, term):
+    field = search_page.locator("#mdbook-searchbar")
+    field.fill(term)
+    # The search starts when a key is released.
+    field.press("End")
+    expect(search_page.locator("#mdbook-searchresults-header")).to_contain_text(f"'{term}'")
 
+    links = search_page.locator("#mdbook-searchresults a").all()
+    found = [urlsplit(link.get_attribute("href")) for link in links[:8]]
     assert SEARCHES[term] in [url.path for url in found[:2]], [f"{url.path}#{url.fragment}" for url in found]
 
 

@@ -33,7 +33,7 @@ class Api:
 
     def __init__(self, node: Broker, headers: Mapping[str, str] | None = None) -> None:
         self.node = node
-        self.tls = node.tls_context() if isinstance(node, SecuredNode) else None
+        self.tls = node.admin_tls_context() if isinstance(node, SecuredNode) else None
         if headers is None and (password := getattr(node, "admin_password", None)):
             headers = basic(ADMIN, password)
         self.headers = dict(headers or {})

@@ -18,8 +18,31 @@ LIMIT_MS = 30_000
 WIDE, NARROW = (1440, 900), (360, 740)
 # A name that the browser resolves to loopback, as DNS rebinding would.
 REBOUND = "rebound.test"
-# No other name resolves, so the browser's own services reach nothing.
-ARGUMENTS = ["--disable-gpu", f"--host-resolver-rules=MAP {REBOUND} 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+# Each window would load the address bar's popups and a spare renderer, which more than doubles the CPU time of a tab.
+UNUSED_FEATURES = ["WebUIOmniboxPopup", "WebUIOmniboxAimPopup", "SpareRendererForSitePerProcess"]
+# Chromium reads only the last `--disable-features`, so this repeats what Playwright disables on Linux.
+PLAYWRIGHT_DISABLES = [
+    "AimEnabled",
+    "AvoidCorsURLLoaderRestartOnRedirect",
+    "AvoidUnnecessaryBeforeUnloadCheckSync",
+    "DestroyProfileOnBrowserClose",
+    "HttpsFirstBalancedModeAutoEnable",
+    "HttpsUpgrades",
+    "LensOverlay",
+    "MediaRouter",
+    "NetworkTimeServiceQuerying",
+    "OptimizationHints",
+    "PaintHolding",
+    "PreconnectToSearch",
+    "SuppressFullscreenFromUnfocusedView",
+    "ThirdPartyStoragePartitioning",
+]
+ARGUMENTS = [
+    "--disable-gpu",
+    f"--disable-features={','.join(UNUSED_FEATURES + PLAYWRIGHT_DISABLES)}",
+    # No other name resolves, so the browser's own services reach nothing.
+    f"--host-resolver-rules=MAP {REBOUND} 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+]
 PAGES = {
     "/": "Overview",
     "/messages": "Messages",

@@ -16,8 +16,10 @@ HERE = Path(__file__).resolve().parent.parent
 # A quick start matters more here than a fast steady state.
 JAVA = [
     "java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xshare:auto", "-Xmx256m",
+    f"-XX:SharedArchiveFile={CLIENTS / 'java' / 'shared.jsa'}", "-Xlog:cds*=off",
     f"-Dlog4j2.configurationFile={HERE / 'java' / 'log4j2.properties'}",
-    "-cp", f"{CLIENTS / 'java' / 'classes'}:{CLIENTS / 'java' / 'jars'}/*",
+    # The archive is used only if the class path begins with its jars.
+    "-cp", f"{CLIENTS / 'java' / 'jars'}/*:{CLIENTS / 'java' / 'classes'}",
 ]  # fmt: skip
 
 

@@ -104,6 +104,12 @@ class SecuredNode(Broker):
 
     # === admin HTTP ===
 
+    def admin_tls_context(self) -> ssl.SSLContext:
+        """Offers only P-256. Each request has a handshake, which with P-384 costs several times as much."""
+        context = self.tls_context()
+        context.set_ecdh_curve("prime256v1")
+        return context
+
     def get(
         self, path: str, headers: Mapping[str, str] | None = None, limit_s: float = 10.0
     ) -> tuple[int, Any, bytes]:
@@ -117,7 +123,7 @@ class SecuredNode(Broker):
         """(status, headers, body) of a request with no other credentials than those in `headers`."""
         request = urllib.request.Request(f"https://{self.listener('admin')}{path}", body, dict(headers), method=method)
         try:
-            with urllib.request.urlopen(request, timeout=limit_s, context=self.tls_context()) as answer:
+            with urllib.request.urlopen(request, timeout=limit_s, context=self.admin_tls_context()) as answer:
                 return answer.status, answer.headers, answer.read()
         except urllib.error.HTTPError as error:
             return error.code, error.headers, error.read()

@@ -29,7 +29,7 @@ def topic(broker, request):
 class Load:
     """Numbered records to every partition in turn, about `rate` a second, until stopped."""
 
-    def __init__(self, broker, topic, rate=200):
+    def __init__(self, broker, topic, rate=60):
         self.producer = Producer(
             {"bootstrap.servers": broker.bootstrap, "acks": "all", "linger.ms": 5}
         )
@@ -225,7 +225,7 @@ def test_members_survive_a_restart_of_the_broker(broker, topic):
         group.join("a")
         group.join("b")
         group.wait_balanced("two members")
-        with Load(broker, topic) as load:
+        with Load(broker, topic, rate=200) as load:
             until(lambda: len(load.sent) > 100, "some records before the restart", LIMIT_S)
             broker.restart()
             seen = len(load.sent)

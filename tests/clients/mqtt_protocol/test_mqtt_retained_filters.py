@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import closing
 
 import pytest
-from paho.mqtt.client import topic_matches_sub
+from paho.mqtt.matcher import MQTTMatcher
 
 from harness.api import Api
 from harness.broker import Broker
@@ -53,7 +53,9 @@ def test_filters_find_what_plain_matching_finds(broker: Broker) -> None:
         retain(broker, changed, payload)
         for sample in dice.sample(topics, 60):
             topic_filter = random_filter(dice, sample)
-            matches = [topic for topic in expected if topic_matches_sub(topic_filter, topic)]
+            matcher = MQTTMatcher()
+            matcher[topic_filter] = True
+            matches = [topic for topic in expected if any(matcher.iter_match(topic))]
             listed = api.items("/mqtt/retained", filter=topic_filter, limit=500)
             assert [item["topic"] for item in listed] == matches, topic_filter
             assert api.get("/mqtt/retained/count", filter=topic_filter) == {"messages": len(matches), "complete": True}
