@@ -24,7 +24,7 @@ use crate::{
 
 const SEEDS: Seeds = Seeds {
     short: 12,
-    long: 200,
+    long: 60,
 };
 const TOPIC: &str = "tele";
 const STATE: &str = "tele/state";

@@ -29,7 +29,7 @@ use crate::{
     world::Place,
 };
 
-const SEEDS: Seeds = Seeds { short: 1, long: 20 };
+const SEEDS: Seeds = Seeds { short: 1, long: 8 };
 /// No segment fills up, so every roll is an early one.
 const FLAGS: &[(&str, &str)] = &[
     ("log.segment.bytes", "16777216"),

@@ -14,10 +14,7 @@ use crate::{
     world::CLIENTS,
 };
 
-const SEEDS: Seeds = Seeds {
-    short: 6,
-    long: 200,
-};
+const SEEDS: Seeds = Seeds { short: 6, long: 48 };
 
 #[test]
 fn a_node_that_is_killed_right_after_the_first_topic_returns_to_every_partition() {

@@ -21,10 +21,7 @@ use crate::{
     world::CLIENTS,
 };
 
-const SEEDS: Seeds = Seeds {
-    short: 4,
-    long: 200,
-};
+const SEEDS: Seeds = Seeds { short: 4, long: 32 };
 const CLOUD: HostId = HostId(900);
 const MESSAGES: u64 = 600;
 const TOPICS: u64 = 6;

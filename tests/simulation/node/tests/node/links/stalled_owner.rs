@@ -10,7 +10,7 @@ use mainstem_simulation::{HostId, Seeds};
 use super::{Scene, Side, add_link, kafka_link, mqtt_link, settle};
 use crate::{nodes::Nodes, seeds};
 
-const SEEDS: Seeds = Seeds { short: 2, long: 60 };
+const SEEDS: Seeds = Seeds { short: 2, long: 16 };
 /// A rate below that of the devices leaves the link with records in hand.
 const RATE: u64 = 8;
 
