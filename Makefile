@@ -110,7 +110,7 @@ QUICK = not ($(NEEDS_TOOLS) | $(SLOW))
 # Simulations run in virtual time, so they can use what the other tests leave of the cores.
 test: tools ## test every feature once, with real clients; needs Python, and no root
 	@./scripts/install-clients python
-	@$(MAKE) -s test-binary
+	@QUICK_FIRST=1 $(MAKE) -s test-binary
 	@./scripts/beside 'low: simulations' 'switches quick-rust smoke'
 
 switches:
