@@ -79,7 +79,7 @@ const TEMPLATES: &[(ApiKey, &str)] = &[
     (ApiKey::AlterUserScramCredentials, "[] \
         [ 'u 1i8 4096 =0123456789abcdef =0123456789abcdef0123456789abcdef ]"),
     (ApiKey::DescribeQuorum, "[ '__cluster_metadata [ 0 ] ]"),
-    (ApiKey::UpdateFeatures, "1000 [ 'mainstem.version 8i16 v0-0 0i8 v1+ 1i8 ] v1+ 0i8"),
+    (ApiKey::UpdateFeatures, "1000 [ 'mainstem.version 9i16 v0-0 0i8 v1+ 1i8 ] v1+ 0i8"),
     (ApiKey::DescribeCluster, "1i8 v1+ 1i8 v2+ 1i8"),
     (ApiKey::DescribeProducers, "[ 't ( 0 ) ]"),
     (ApiKey::UnregisterBroker, "2"),
