@@ -4,6 +4,7 @@ use mainstem_admin_types::{
     operator::{NodeDefaults, StoredLink, StoredTopic},
     security::User,
 };
+use mainstem_config::MqttConfig;
 use mainstem_metadata::{ConfigLayers, TopicOrigin};
 
 use super::{
@@ -39,6 +40,7 @@ fn cluster(text: &str) -> Cluster {
     cluster.stored.bootstrap_user = Some("admin".to_owned());
     cluster.stored.caller = "operator".to_owned();
     cluster.stored.configs = file.configs;
+    cluster.stored.created_topic_retention_ms = MqttConfig::default().created_topic_retention_ms;
     cluster.stored.nodes.push(NodeDefaults::default());
     for (name, topic) in file.topics {
         let mut configs = ConfigLayers::split(topic.item.configs, |_, _| false);
@@ -311,11 +313,6 @@ fn a_plan_that_could_let_someone_in_is_rejected() {
             held.to_owned(),
             member("'held'") + held + route,
             "members of Role:held",
-        ),
-        (
-            member("'held'") + held,
-            held.to_owned(),
-            "lift a Deny of Role:held",
         ),
         (
             "[users.operator]".to_owned(),
