@@ -72,7 +72,9 @@ CASES = [pytest.param(kind, False, id=kind) for kind in KINDS]
 # One replica syncs before it acknowledges, so that it loses nothing by a reboot either.
 CASES += [pytest.param("one-node-killed", True, id="one-node-killed-and-rebooted")]
 # The nodes stopped at once, and the last one had no replicas left to store the end of its client's connection.
-UNSTORED_END = {FIXTURES / release / "three-nodes-stopped.tar.xz" for release in ("47fa2cc3", "261a0db0", "f1abdd5b")}
+UNSTORED_END = {
+    FIXTURES / release / "three-nodes-stopped.tar.xz" for release in ("47fa2cc3", "261a0db0", "f1abdd5b", "150772a0")
+}
 # The oldest cluster has the longest way to the floor. The others run with the long tests.
 CLUSTERS = [
     pytest.param(
