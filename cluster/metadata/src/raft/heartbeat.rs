@@ -81,6 +81,8 @@ struct HeartbeatSchedule {
 pub(super) struct Yields {
     /// The time at which the last pause began.
     began: Option<Duration>,
+    /// True if this leader was sidelined at its last heartbeat.
+    was_sidelined: bool,
 }
 
 // === impl Yields ===
@@ -94,6 +96,16 @@ impl Yields {
             self.began = Some(now);
         }
         is_due
+    }
+
+    /// Begins the pauses of a sidelined leader. The first does not wait for an earlier pause to age.
+    fn note_sideline(&mut self, is_sidelined: bool, now: Duration) {
+        if is_sidelined && !self.was_sidelined {
+            self.began = Some(now);
+        } else if is_sidelined {
+            self.begin(now);
+        }
+        self.was_sidelined = is_sidelined;
     }
 
     /// Lets a pause that lasts begin again.
@@ -213,9 +225,8 @@ impl RaftLog {
         let is_writing = self.log.activity().is_writing;
 
         let mut yields = self.yields.lock();
-        if is_sidelined {
-            yields.begin(now);
-        }
+        yields.note_sideline(is_sidelined, now);
+
         // The followers hear of each write that was in flight, which on a slow disk takes seconds.
         if is_writing {
             yields.prolong(now);
@@ -331,6 +342,20 @@ mod tests {
         assert!(!yields.begin(ms(99) + YIELD_EVERY));
         assert!(!yields.is_pausing(ms(99) + YIELD_EVERY));
         assert!(yields.begin(ms(100) + YIELD_EVERY));
+    }
+
+    #[test]
+    fn a_leader_yields_once_it_is_sidelined_although_it_has_just_tried() {
+        let mut yields = Yields::default();
+        yields.begin(ms(0));
+        let later = 2 * YIELD_FOR;
+        yields.note_sideline(true, later);
+        assert!(yields.is_pausing(later));
+
+        yields.note_sideline(true, later + YIELD_FOR);
+        assert!(!yields.is_pausing(later + YIELD_FOR));
+        yields.note_sideline(true, later + YIELD_EVERY);
+        assert!(yields.is_pausing(later + YIELD_EVERY));
     }
 
     #[test]
