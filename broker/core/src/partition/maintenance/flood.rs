@@ -326,9 +326,10 @@ impl FloodGuard {
     }
 
     /// Whether a topic that MQTT has created is far above its `retention.bytes`, and takes more than
-    /// `budget` of this disk.
+    /// `budget` of this disk. A tiered topic is never trimmed, so nothing would end its hold.
     fn has_outrun_retention(&self, topic: &Topic, budget: u64) -> bool {
         topic.origin == TopicOrigin::Mqtt
+            && !topic.is_tiered()
             && self.any_partition(topic, is_oversized)
             && self.bytes_on_disk(topic) > budget
     }
