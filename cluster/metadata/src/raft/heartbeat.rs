@@ -12,8 +12,8 @@
 //! The heartbeats begin as soon as the election is won, since the winner writes twice before it
 //! sends its first append.
 //!
-//! A leader *yields* if it is sidelined, or if its controller asks for that: it pauses its heartbeats
-//! and proposals, so that another voter is elected.
+//! A leader *yields* by pausing heartbeats and proposals, so that another voter is elected. A
+//! sidelined leader yields, and the controller can also ask for a yield.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -268,8 +268,8 @@ impl Term {
         }
     }
 
-    /// Returns whether a majority of the voters has sent no heartbeat for a session timeout. This node
-    /// leads only while a majority answers it, so those voters run and cannot reach it.
+    /// Returns whether a majority of the voters has sent no heartbeat for a session timeout. A
+    /// majority still answers Raft's messages, so the silent voters run but cannot reach this node.
     pub(crate) fn is_unreachable(&self, quorum: &Quorum<'_>, now: Duration) -> bool {
         let image = self.census.image();
         let silent: BTreeSet<BrokerId> = registered(image)
