@@ -26,7 +26,7 @@ CLIENTS = BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests --dist loadfile 
 .PHONY: help run demo cluster build build-static build-tarball build-profile package package-test image-test print-binary tools test test-durability test-long test-scheduler test-binary \
 	test-properties unit clients clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt docs \
 	test-extra switches quick-rust simulations smoke slow-rust extra-rust extra-clients durability-rust durability-clients \
-	linted-build lint-files clippy arrows
+	long-rust long-simulations both-schedulers matrix long-clients linted-build lint-files clippy arrows
 
 ##@ Build and run
 
@@ -155,15 +155,28 @@ durability-rust:
 durability-clients:
 	@BROKER_SCHEDULER=$(or $(BROKER_SCHEDULER),tokio) BROKER_SEED=$(or $(BROKER_SEED),1) $(CLIENTS) -n 2 -m long $(DURABILITY_FILES)
 
-# It selects every Rust test, so that the long seeds of none can be forgotten.
-# Its client tests run the release binary. They mostly wait, so three files run at a time.
-test-long: test-binary build clients-install test-scheduler ## more seeds, planted bugs, rule switches, the client matrix, 20 faults
+# Between them, `long-rust` and `long-simulations` select every Rust test, so that the long seeds of none can be forgotten.
+test-long: test-binary build clients-install ## more seeds, planted bugs, rule switches, the client matrix, 20 faults
 	@./scripts/need-tools strace
 	@./scripts/check-test-switches "$(TEST_BINARY)" "$(BINARY)"
-	@BROKER_LONG=1 $(NEXTEST) --workspace --profile background --run-ignored all
+	@./scripts/beside 'long-rust both-schedulers test-scheduler matrix long-clients' 'low: long-simulations'
+
+LONG = BROKER_LONG=1 $(NEXTEST) --profile background --run-ignored all
+long-rust:
+	@$(LONG) --workspace -E 'not $(SIMULATIONS)'
+
+long-simulations:
+	@$(LONG) $(call only,simulation-*) -E '$(SIMULATIONS)'
+
+both-schedulers:
 	@for scheduler in mainstem tokio; do BROKER_SCHEDULER=$$scheduler $(NEXTEST) $(call only,mainstem) --test end_to_end || exit; done
+
+matrix:
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests test_matrix.py
-	@BROKER_BINARY="$(BINARY)" BROKER_SEED=$(or $(BROKER_SEED),1) ./scripts/client-tests -n 3 --dist loadfile -m long --ignore test_matrix.py
+
+# These tests mostly wait, so three files run at a time.
+long-clients:
+	@BROKER_BINARY="$(BINARY)" BROKER_SEED=$(or $(BROKER_SEED),1) ./scripts/client-tests -n 3 --dist loadfile --verbose -m long --ignore test_matrix.py
 
 test-properties: tools ## the property tests with new cases, for MINUTES (10)
 	@names=$$(git grep -l 'proptest! {' -- '*.rs' | xargs sed -sn '/proptest! {/,/^}/s/^ *fn \(\w*\)(.*/\1/p' | paste -sd '|'); \
