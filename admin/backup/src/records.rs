@@ -174,7 +174,8 @@ impl Store {
     /// progress of background work have none.
     fn is_kept(self, key: &[u8]) -> bool {
         match self {
-            Self::Users | Self::Retained | Self::Shares => key.first() == Some(&0),
+            Self::Users => Users::name_in_record(key).is_some(),
+            Self::Retained | Self::Shares => key.first() == Some(&0),
             Self::Offsets => matches!(key, [0, 0 | 1, ..]) || is_share_group_key(key),
             Self::Sessions => mqtt::is_portable(key),
             Self::Delayed => mqtt::is_delayed_message(key),
@@ -371,13 +372,15 @@ impl BackupService {
                 .map_err(|late| unavailable(&self.core, id, late))?;
         }
 
+        let topic = store.topic_name();
+        let is_removed = |name: &str, id| users.is_removed(name, id);
         for entry in &mut page.entries {
-            if let Entry::Record(key, Some(value), _) = entry
-                && let Some(marked) =
-                    mqtt::of_removed_user(store.topic_name(), &key.0, &value.0, |name, id| {
-                        users.is_removed(name, id)
-                    })
-            {
+            let Entry::Record(key, Some(value), _) = entry else {
+                continue;
+            };
+            let marked = mqtt::of_departed_user(topic, &value.0, users)
+                .or_else(|| mqtt::of_removed_user(topic, &key.0, &value.0, is_removed));
+            if let Some(marked) = marked {
                 value.0 = marked.into();
             }
         }

@@ -63,6 +63,13 @@ fn unpack<const N: usize>(bits: u8) -> Option<[bool; N]> {
 // === impl LoginRights ===
 
 impl LoginRights {
+    /// Returns the `rights` of a login, if it has any, with further `roles`.
+    pub fn adding_roles(rights: Option<&Self>, roles: Vec<String>) -> Option<Arc<Self>> {
+        let mut rights = rights.cloned().unwrap_or_default();
+        rights.roles.extend(roles);
+        (rights != Self::default()).then(|| Arc::new(rights))
+    }
+
     /// Returns the rights for sharing, or `None` if all fields have their defaults.
     pub fn unless_empty(self) -> Option<Arc<Self>> {
         (self != Self::default()).then(|| Arc::new(self))

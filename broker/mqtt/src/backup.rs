@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mainstem_broker_core::{ErrorCode, codec::Reader, coordinator::KeyValue};
 use mainstem_broker_mapping::{User, UserId};
 use mainstem_broker_mqtt_delayed::{Envelope, Id};
-use mainstem_broker_mqtt_retained::with_user;
+use mainstem_broker_mqtt_retained::{with_roles_for_id, with_user};
 use mainstem_broker_security::Users;
 use mainstem_metadata::Image;
 use mainstem_record::PartitionIndex;
@@ -200,6 +200,20 @@ pub fn of_removed_user(
         }
         _ => None,
     }
+}
+
+/// Returns the value that a backup stores in place of a value of `topic` that is the retained message
+/// of a user who has left. The message takes that user's roles along, since a backup has no departures.
+pub fn of_departed_user(topic: &str, value: &[u8], users: &Users) -> Option<Bytes> {
+    if topic != RETAINED_TOPIC {
+        return None;
+    }
+
+    with_roles_for_id(value, |user| {
+        let name = user.principal.name();
+        let id = user.id.filter(|id| users.is_removed(name, *id))?;
+        users.departed_roles(name, id)
+    })
 }
 
 /// Replaces the id of a stored session's or message's `user` with the id that the restore assigned

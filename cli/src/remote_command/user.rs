@@ -77,16 +77,16 @@ pub(crate) enum UserAction {
     },
     /// Remove a user, close its connections and end its MQTT sessions. Its ACLs stay.
     ///
-    /// No subscriber gets its retained messages afterwards, unless --keep-retained is given. Its
-    /// certificate or token can still log in, and stays bound by the Denies of its roles; `user
-    /// retire` keeps those out too.
+    /// Subscribers go on getting its retained messages, for as long as its ACLs allow them. Its
+    /// certificate or token can still log in, and stays bound by the Denies of its roles. `user
+    /// retire` keeps those out too, and clears the retained messages.
     Remove {
         /// The user's name.
         name: String,
-        /// Let subscribers go on getting the retained messages that the user may write now.
+        /// Detach the retained messages that the user may write now, so that they outlast its ACLs.
         #[arg(long)]
         keep_retained: bool,
-        /// Change nothing, and print how many retained messages would be withheld.
+        /// Change nothing, and count the user's retained messages.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]

@@ -233,17 +233,17 @@ def test_a_restored_user_keeps_its_permissions_and_its_session(make_secured, tmp
     target.stop()
 
 
-def restore_retained_of_a_replaced_user(source, target, file):
+def restore_retained_of_a_replaced_user(source, target, file, roles=("family",)):
     """Returns the warnings of the restore, and whether the removed user's message is withheld after it."""
     source.add_user("alice")
-    password = source.add_user("carol")
-    source.allow("User:carol", "write", "--mqtt", "home/#")
+    password = source.add_user("carol", roles=["family"])
+    source.allow("Role:family", "write", "--mqtt", "home/#")
     client = connect(source, "carol", user="carol", password=password)
     assert client.publish("home/door", b"open", retain=True) == 0
     client.close()
     until(lambda: "home/door" in source.cli("mqtt", "retained").stdout, "the retained message", LIMIT_S)
     source.cli("user", "remove", "carol")
-    source.add_user("carol")
+    source.add_user("carol", roles=roles)
     source.cli("backup", file, "--without-records")
     source.stop()
     warnings = target.cli("restore", file).stderr
@@ -253,10 +253,14 @@ def restore_retained_of_a_replaced_user(source, target, file):
     return warnings, "withheld=true" in listed
 
 
-def test_a_new_user_does_not_get_the_retained_messages_of_a_removed_one(make_secured, tmp_path):
-    source, target = make_secured("backup-replaced-source"), make_secured("backup-replaced-target")
-    warnings, is_withheld = restore_retained_of_a_replaced_user(source, target, tmp_path / "replaced.backup")
-    assert is_withheld and "carol" not in warnings
+@pytest.mark.parametrize("level", [8, 9])
+def test_a_removed_users_retained_messages_stay_withheld_or_in_force(make_secured, tmp_path, level):
+    source = make_secured(f"backup-replaced-source{level}", {"mainstem.feature.level.max": level})
+    target = make_secured(f"backup-replaced-target{level}")
+    # The new user's roles neither uncover the message, nor are they needed for it.
+    roles = ["family"] if level == 8 else []
+    warnings, is_withheld = restore_retained_of_a_replaced_user(source, target, tmp_path / "replaced.backup", roles)
+    assert is_withheld == (level == 8) and "carol" not in warnings
 
 
 @pytest.mark.long

@@ -5,7 +5,7 @@ That a message does not come is shown by one that is published after it, under t
 
 import itertools
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
@@ -119,7 +119,7 @@ def test_each_retained_publish_of_a_burst_is_checked_and_names_its_user(site):
     reasons = [(client.expect(PUBACK) + b"\0")[2] for _ in topics]
     assert reasons == [NOT_AUTHORIZED if topic.endswith("secret") else 0 for topic in topics]
     assert site.retained(ADMIN, f"{t}/#", f"{t}/zz") == allowed
-    site.node.cli("user", "remove", user)
+    site.revoke(user, "write", f"{t}/#")
     assert site.retained(ADMIN, f"{t}/#", f"{t}/zz") == []
 
 
@@ -349,10 +349,23 @@ def test_a_retained_message_is_withheld_while_its_user_lacks_write(site):
     assert site.retained(ADMIN, f"{t}/#", end) == []
     site.allow(user, "write", f"{t}/#")
     assert site.retained(ADMIN, f"{t}/#", end) == [mine]
-    site.node.cli("user", "remove", user)
-    assert site.retained(ADMIN, f"{t}/#", end) == []
-    site.node.add_user(user)
-    assert site.retained(ADMIN, f"{t}/#", end) == [], "a new user of the name does not vouch for it"
+
+
+def test_what_a_removal_below_level_9_has_withheld_stays_so(make_secured):
+    node = make_secured("removed-at-8", {"mainstem.feature.level.max": 8})
+    with closing(Site(node, "old")) as site:
+        user = site.user("device", "write", "old/#")
+        site.connect(user).store("old/a", retain=True)
+        site.connect().store("old/z", retain=True)
+        assert "withheld 1 retained message" in node.cli("user", "remove", user).stdout
+
+    del node.settings["mainstem.feature.level.max"]
+    node.restart()
+    with closing(Site(node, "old")) as site:
+        site.connect(site.user("device")).store("old/b", retain=True)
+        node.cli("user", "remove", user)
+        assert site.retained(ADMIN, "old/#", "old/z") == ["old/b"]
+    node.stop()
 
 
 @pytest.mark.parametrize("lost", ["--group", "--mqtt"])
@@ -383,7 +396,7 @@ def test_a_member_that_loses_its_right_leaves_its_messages_to_the_others(site, l
 
 
 @pytest.mark.parametrize("keeps", [False, True])
-def test_user_remove_counts_retained_messages_and_can_keep_them(site, keeps):
+def test_user_remove_withholds_no_retained_message(site, keeps):
     t, cli = site.level, site.node.cli
     user = site.user("device", "write", f"{t}/a", f"{t}/revoked")
     client = site.connect(user)
@@ -391,15 +404,33 @@ def test_user_remove_counts_retained_messages_and_can_keep_them(site, keeps):
     client.store(f"{t}/revoked", retain=True)
     site.revoke(user, "write", f"{t}/revoked")
     site.connect().store(f"{t}/z", retain=True)
-    assert "would withhold 2 retained messages" in cli("user", "remove", user, "--dry-run").stdout
+    assert "would keep 1 retained message" in cli("user", "remove", user, "--dry-run").stdout
     removal = cli("user", "remove", user, *(["--keep-retained"] if keeps else []))
-    assert ("would withhold 2 retained messages" in removal.stderr) != keeps
-    printed = removal.stdout.splitlines()
-    kept = ["kept 1 retained message", "withheld 1 retained message"]
-    assert printed[1:] == (kept if keeps else ["withheld 2 retained messages"])
-    assert site.retained(ADMIN, f"{t}/#", f"{t}/z") == ([f"{t}/a"] if keeps else [])
+    assert "withh" not in removal.stderr
+    counts = ["kept 1 retained message", "withheld 1 retained message"]
+    assert removal.stdout.splitlines()[1:] == (counts if keeps else [])
+    assert site.retained(ADMIN, f"{t}/#", f"{t}/z") == [f"{t}/a"]
     listed = cli("mqtt", "retained", "--filter", f"{t}/#").stdout.splitlines()
-    assert [line.endswith(" withheld=true") for line in listed] == [not keeps, True, False]
+    assert [line.endswith(" withheld=true") for line in listed] == [False, True, False]
+
+    site.revoke(user, "write", f"{t}/a")
+    assert site.retained(ADMIN, f"{t}/#", f"{t}/z") == ([f"{t}/a"] if keeps else [])
+
+
+def test_a_removed_users_retained_messages_stay_by_its_roles_until_it_is_retired(site):
+    t, name = site.level, f"{site.level}-engineer"
+    site.node.allow(f"Role:{t}", "write", "--mqtt", f"{t}/#")
+    site.passwords[name] = site.node.add_user(name, roles=[t])
+    site.connect(name).store(f"{t}/config", retain=True)
+    site.connect().store(f"{t}/z", retain=True)
+
+    for command in (("remove", name), ("add", name), ("remove", name)):
+        site.node.cli("user", *command)
+        assert site.retained(ADMIN, f"{t}/#", f"{t}/z") == [f"{t}/config"]
+    assert name not in site.node.cli("user", "list").stdout
+
+    assert "1 retained message" in site.node.cli("user", "retire", name, "--yes").stdout
+    assert site.retained(ADMIN, f"{t}/#", f"{t}/z") == []
 
 
 def test_user_remove_keeps_what_is_published_until_the_removal(site):

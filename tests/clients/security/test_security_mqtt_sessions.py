@@ -125,7 +125,7 @@ def test_sessions_wills_and_retained_messages_keep_their_users_over_a_crash(make
     for topic in ("t/end", f"t/{revoked}/queued", f"t/{owner}/queued"):
         admin.store(topic)
     assert watcher.topics_until("t/end") == []
-    assert site.retained(ADMIN, "t/#", "t/zz") == [f"t/{owner}/kept"]
+    assert site.retained(ADMIN, "t/#", "t/zz") == [f"t/{owner}/kept", f"t/{removed}/kept"]
     try_to_steal(site, "stored", revoked, None)
     assert site.connect(owner, "stored", clean=False).message().topic == f"t/{owner}/queued"
     assert not site.connect(site.user("removed"), removed, clean=False).session_present

@@ -803,14 +803,14 @@ def deny_former_metrics(deployment, contents):
 
 
 def remove_users_of_births(deployment, contents):
-    """A certificate is withheld once the publisher of its birth is removed."""
+    """A certificate is cleared once the publisher of its birth is retired."""
     if contents.births:
         node, topic_filter = deployment.nodes[0], f"{sparkplug.CERTIFICATES}spBv1.0/yard/#"
         births = {birth["topic"]: sparkplug.birth(birth["metric"]).decode() for birth in contents.births}
         wait_retained(node, topic_filter, {sparkplug.CERTIFICATES + topic: birth for topic, birth in births.items()})
 
         for user in {birth["user"] for birth in contents.births}:
-            deployment.command("user", "remove", user)
+            deployment.command("user", "retire", user)
         wait_retained(node, topic_filter, {})
 
 

@@ -84,7 +84,8 @@ pub(super) async fn of_removal(
     warnings.extend(of_links(call, name)?);
 
     // A dry run reports the count itself.
-    if !removal.keep_retained && !removal.dry_run {
+    let withholds = !removal.keep_retained && !security.users().records_departures();
+    if withholds && !removal.dry_run {
         warnings.extend(of_retained(call, &security, name).await);
     }
     Ok(warnings)

@@ -291,7 +291,8 @@ pub struct UserRemoved {
     /// The number of the removed user's retained messages that subscribers no longer get. `None` if
     /// the count failed.
     pub retained_withheld: Option<usize>,
-    /// The number of the removed user's retained messages that subscribers still get.
+    /// The number of the removed user's retained messages that subscribers still get. They are counted
+    /// only in a dry run, and when they are detached from the user.
     #[serde(default)]
     pub retained_kept: usize,
 }

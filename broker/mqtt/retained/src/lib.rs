@@ -89,7 +89,7 @@ pub use self::{
     burst::JoinedPublish,
     early_ack::EarlyAck,
     read::{Page, Position},
-    records::{kafka_topic_of, with_user},
+    records::{kafka_topic_of, with_roles_for_id, with_user},
     source::Pending,
     walk::{Cut, Stride, Walk},
 };

@@ -68,6 +68,21 @@ pub fn with_user(value: &[u8], change: impl FnOnce(&mut User)) -> Option<Bytes> 
     Some(entry.encode())
 }
 
+/// Turns the stored user of an encoded entry into a login without a stored user, if `roles_of`
+/// returns roles for that user. Returns `None` if the entry stays as it is.
+pub fn with_roles_for_id(
+    value: &[u8],
+    roles_of: impl FnOnce(&User) -> Option<Vec<String>>,
+) -> Option<Bytes> {
+    let mut entry = Entry::decode(value)?;
+    let user = entry.user.as_mut()?;
+    let roles = roles_of(user)?;
+
+    user.id = None;
+    entry.login_rights = LoginRights::adding_roles(entry.login_rights.as_deref(), roles);
+    Some(entry.encode())
+}
+
 /// The Kafka topic that an entry was derived from.
 pub fn kafka_topic_of(value: &[u8]) -> Option<mainstem_record::TopicId> {
     Some(Entry::decode(value)?.place.partition.topic)

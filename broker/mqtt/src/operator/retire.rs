@@ -154,7 +154,7 @@ impl MqttAdmin {
             }
 
             if !is_dry_run && retired.unreachable.is_empty() {
-                let outcome = users.remove(caller, name).await;
+                let outcome = users.retire(caller, name).await;
                 let failed = "the name is banned, but repeat this to remove its user";
                 retired.was_stored =
                     was_stored(outcome).map_err(|error| explained(failed, &error))?;

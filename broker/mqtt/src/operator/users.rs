@@ -1,5 +1,5 @@
-//! The removal of a user, which withholds the user's retained messages unless the operator keeps
-//! them.
+//! The removal of a user, and its effect on the user's retained messages. They stay in force, except
+//! below feature level 9. The operator can also detach them from the user, and so from its ACLs.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -38,9 +38,12 @@ impl MqttAdmin {
         users: &'a Users,
         caller: &'a Caller,
         name: &'a str,
-        how: Removal,
+        mut how: Removal,
     ) -> BoxFuture<'a, Result<UserRemoved, AdminError>> {
         Box::pin(async move {
+            let withholds_none = users.records_departures();
+            how.keeps_retained |= withholds_none && how.is_dry_run;
+
             let mut topics = UserTopics::default();
             let is_counted = if how.keeps_retained || how.is_dry_run {
                 let id = users.check_remove(caller, name)?;
@@ -62,6 +65,9 @@ impl MqttAdmin {
                     found = self.visit_retained(name, id, how, &mut topics).await;
                 }
                 found.is_ok()
+            } else if withholds_none {
+                users.remove(caller, name).await?;
+                true
             } else {
                 // The removal comes first: a revocation must not wait for retained messages.
                 let id = users.id_of(name);

@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use mainstem_broker_core::Principal;
+use mainstem_broker_core::{LoginRights, Principal};
 use mainstem_broker_mapping::Author;
 use mainstem_broker_security::{MqttRights, Subject};
 
@@ -23,8 +23,8 @@ pub(super) struct AuthorRights(HashMap<(Principal, Arc<str>), Arc<MqttRights>>);
 // === impl Rules ===
 
 impl Rules {
-    /// Whether the publisher of a retained message still exists and may still write the MQTT
-    /// `topic`, which is stored in the Kafka topic `stored_in`.
+    /// Whether the publisher of a retained message may still write the MQTT `topic`, which is stored
+    /// in the Kafka topic `stored_in`. A user who has left counts as a login with the roles that it had.
     pub(super) fn may_retain(&self, author: &Author, topic: &str, stored_in: &str) -> bool {
         if !self.knows_users() {
             return false;
@@ -37,23 +37,41 @@ impl Rules {
             return known & 1 == 1;
         }
         // Check the removal last, because the rights belong to the current user of that name.
-        let may_write = self.rights_of_author(author).may_write(topic, stored_in)
-            && !self.is_removed(&author.user);
+        let mut rights = Some(self.rights_of_author(author));
+        if self.is_removed(&author.user) {
+            rights = self.rights_of_departed(author);
+        }
+
+        let may_write = rights.is_some_and(|rights| rights.may_write(topic, stored_in));
         let verdict = stamp | u64::from(may_write);
         author.verdict.store(verdict, Ordering::Relaxed);
         may_write
     }
 
+    fn rights_of_departed(&self, author: &Author) -> Option<Arc<MqttRights>> {
+        let user = &author.user;
+        let users = self.security.users();
+        let roles = users.departed_roles(user.principal.name(), user.id?)?;
+        let login_rights = LoginRights::adding_roles(author.login_rights.as_deref(), roles);
+        Some(self.compile_for_author(author, login_rights))
+    }
+
+    fn compile_for_author(
+        &self,
+        author: &Author,
+        login_rights: Option<Arc<LoginRights>>,
+    ) -> Arc<MqttRights> {
+        Arc::new(self.security.authorizer().mqtt_rights(&Subject {
+            principal: author.user.principal.clone(),
+            host: None,
+            client_id: Some(author.client_id.clone()),
+            login_rights,
+            user_id: None,
+        }))
+    }
+
     fn rights_of_author(&self, author: &Author) -> Arc<MqttRights> {
-        let compile = || {
-            Arc::new(self.security.authorizer().mqtt_rights(&Subject {
-                principal: author.user.principal.clone(),
-                host: None,
-                client_id: Some(author.client_id.clone()),
-                login_rights: author.login_rights.clone(),
-                user_id: None,
-            }))
-        };
+        let compile = || self.compile_for_author(author, author.login_rights.clone());
 
         // The rights from a login apply to this one message, so they are not cached.
         if author.login_rights.is_some() {

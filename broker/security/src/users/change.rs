@@ -224,7 +224,8 @@ impl Users {
         })
     }
 
-    /// Removes a user. The Denies of its roles stay with the name until it is added again.
+    /// Removes a user. The Denies of its roles stay with the name until it is added again. From
+    /// feature level 9, its retained messages stay in force.
     ///
     /// # Errors
     /// `ResourceNotFound` if there is no such user.
@@ -234,24 +235,57 @@ impl Users {
         name: &'a str,
     ) -> BoxFuture<'a, Result<(), AdminError>> {
         Box::pin(async move {
-            let permit = self.0.core.rights(caller).cluster(op::Alter)?;
-            check_name(name).map_err(invalid)?;
-            self.check_right(caller, name)?;
-            let missing = not_found(name);
-            let decide = move |present: Option<Record>| match present {
-                Some(_) => Ok(None),
-                None => Err(missing.clone()),
-            };
-            self.change(
-                permit,
-                caller,
-                "remove-user",
-                describe(name, None),
-                name,
-                decide,
-            )
-            .await
+            let permit = self.check_may_remove(caller, name)?;
+            self.record_departure(name).await?;
+            self.delete(permit, caller, name).await
         })
+    }
+
+    /// Like [`Self::remove`], but withholds what any stored user of this name has retained, even if
+    /// the name has no user now.
+    ///
+    /// # Errors
+    /// `ResourceNotFound` if there is no such user.
+    pub fn retire<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<(), AdminError>> {
+        Box::pin(async move {
+            let permit = self.check_may_remove(caller, name)?;
+            self.store()?.forget_departure(name).await?;
+            self.delete(permit, caller, name).await
+        })
+    }
+
+    async fn record_departure(&self, name: &str) -> Result<(), AdminError> {
+        if self.records_departures() {
+            self.store()?.record_departure(name).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete(
+        &self,
+        permit: MayAlterCluster,
+        caller: &Caller,
+        name: &str,
+    ) -> Result<(), AdminError> {
+        let missing = not_found(name);
+        let decide = move |present: Option<Record>| match present {
+            Some(_) => Ok(None),
+            None => Err(missing.clone()),
+        };
+        let resource = describe(name, None);
+        self.change(permit, caller, "remove-user", resource, name, decide)
+            .await
+    }
+
+    fn check_may_remove(&self, caller: &Caller, name: &str) -> Result<MayAlterCluster, AdminError> {
+        let permit = self.0.core.rights(caller).cluster(op::Alter)?;
+        check_name(name).map_err(invalid)?;
+        self.check_right(caller, name)?;
+        Ok(permit)
     }
 
     /// Applies one user's part of AlterUserScramCredentials, all or nothing. The user is created if
@@ -280,6 +314,11 @@ impl Users {
                 None => return Ok(()),
             };
 
+            let present = self.stored(name).map(|stored| stored.record);
+            if matches!(with_scram(present, &edits), Ok(None)) {
+                self.record_departure(name).await?;
+            }
+
             let decide = move |present| with_scram(present, &edits);
             self.change(
                 permit,
@@ -298,9 +337,7 @@ impl Users {
     /// # Errors
     /// The errors with which [`Self::remove`] would reject the request.
     pub fn check_remove(&self, caller: &Caller, name: &str) -> Result<UserId, AdminError> {
-        let _: MayAlterCluster = self.0.core.rights(caller).cluster(op::Alter)?;
-        check_name(name).map_err(invalid)?;
-        self.check_right(caller, name)?;
+        let _: MayAlterCluster = self.check_may_remove(caller, name)?;
         self.id_of(name).ok_or_else(|| not_found(name))
     }
 

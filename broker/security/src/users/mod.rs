@@ -14,6 +14,7 @@
 
 mod change;
 pub(super) mod credential;
+mod departure;
 pub(super) mod imported;
 mod leader;
 mod local;
@@ -33,6 +34,7 @@ use std::{collections::BTreeMap, sync::Arc};
 pub use mainstem_broker_core::rights::USERS_TOPIC;
 use mainstem_broker_core::{BrokerError, Core};
 use mainstem_broker_mapping::UserId;
+use mainstem_metadata::FeatureLevel;
 use mainstem_record::Offset;
 use tokio::sync::watch;
 
@@ -204,11 +206,12 @@ impl Users {
         Self::name_in_record(key).zip(Record::id_in(value))
     }
 
-    /// The name in a record of the users' topic.
+    /// The name in a record of the users' topic. `None` for the secret and for a departure, which hold
+    /// only in this cluster.
     pub fn name_in_record(key: &[u8]) -> Option<&str> {
         match record::Key::decode(key)? {
-            record::Key::User(name) => Some(name),
-            record::Key::Secret => None,
+            record::Key::User(name) if !departure::is_name(name) => Some(name),
+            _ => None,
         }
     }
 
@@ -242,6 +245,16 @@ impl Users {
             UserId::REMOVED => true,
             _ => self.0.local.is_removed(name, id),
         }
+    }
+
+    /// The roles that the removed user `id` had, if its retained messages are still delivered.
+    pub fn departed_roles(&self, name: &str, id: UserId) -> Option<Vec<String>> {
+        self.0.local.table.departure(name)?.roles_of(id)
+    }
+
+    /// Whether a removal leaves the user's retained messages in force.
+    pub fn records_departures(&self) -> bool {
+        self.0.core.image().feature_level >= FeatureLevel::V9
     }
 
     /// Waits, without a limit, until every change that has been acknowledged by now holds on this node.

@@ -18,10 +18,12 @@ use uuid::Uuid;
 
 use super::{
     USERS_TOPIC,
+    departure::{self, Departure},
     leader::{BATCH_BYTES, REQUEST_TIMEOUT, WriteError, Writer, write_bytes},
     local::{LocalCopy, PARTITION, RETRY_PAUSE},
     record::Record,
     removed,
+    table::Precondition,
     wire::{Request, Response},
 };
 use crate::AdminError;
@@ -134,6 +136,27 @@ impl Store {
         self.write(Some(run), values, next_value).await
     }
 
+    /// Stores the departure of the user `name`, who is about to be removed.
+    pub(super) async fn record_departure(&self, name: &str) -> Result<(), AdminError> {
+        let table = &self.local.table;
+        let next_value = |_: &str, (): &()| {
+            let earlier = table.departure(name);
+            let departure = match table.id_of(name) {
+                Some(id) => Some(Departure::new(id, table.roles(name, None).held, earlier)),
+                None => earlier,
+            };
+            Ok(departure.as_ref().map(Departure::encode))
+        };
+        let edits = [(departure::name_of(name), ())];
+        self.write(None, &edits, next_value).await
+    }
+
+    /// Deletes the departure of `name`, if there is one.
+    pub(super) async fn forget_departure(&self, name: &str) -> Result<(), AdminError> {
+        let edits = [(departure::name_of(name), ())];
+        self.write(None, &edits, |_, ()| Ok(None)).await
+    }
+
     /// The value that removes a user, and keeps the Denies of its roles with the name.
     fn removal(&self, name: &str) -> Option<Bytes> {
         let roles = self.local.table.roles(name, None);
@@ -171,9 +194,15 @@ impl Store {
         decide: &(impl Fn(&str, &E) -> NextValue + Sync),
         may_be_stored: &mut bool,
     ) -> Result<(), AdminError> {
-        // The leader never sees a rejection, so the copy must be current before a change is
-        // rejected here.
         self.catch_up().await;
+        if edits
+            .iter()
+            .any(|(name, edit)| self.appends_nothing(name, decide(name, edit)))
+        {
+            // No commit confirms such an outcome, and a deposed leader may have given the log's end.
+            self.core.cluster_admin.newest_image().await?;
+            self.catch_up().await;
+        }
 
         let mut waiting: VecDeque<_> = edits.iter().collect();
         while !waiting.is_empty() {
@@ -219,6 +248,15 @@ impl Store {
         }
 
         Ok(())
+    }
+
+    /// Whether a change is rejected, or `name` already has the `next` value.
+    fn appends_nothing(&self, name: &str, next: NextValue) -> bool {
+        let Ok(value) = next else {
+            return true;
+        };
+        let table = &self.local.table;
+        table.check(name, self.local.reached(), value.as_deref()) == Precondition::Done
     }
 
     /// Sends `request` until the leader answers. Also returns whether an earlier attempt may have

@@ -21,6 +21,7 @@ use parking_lot::RwLock;
 
 use super::{
     credential::{PasswordId, Tag},
+    departure::{self, Departure},
     passwords::PasswordIds,
     record::Record,
     removed::{self, Roles},
@@ -107,6 +108,12 @@ impl Table {
         self.with(name, read).unwrap_or_default()
     }
 
+    /// The departure of the users that had this name.
+    pub(super) fn departure(&self, name: &str) -> Option<Departure> {
+        let read = |entry: &Entry| Departure::decode(entry.value());
+        self.with(&departure::name_of(name), read).flatten()
+    }
+
     /// The name and the roles of each removed user that had roles.
     pub(super) fn removed_users(&self) -> Vec<(String, Vec<String>)> {
         let mut found = Vec::new();
@@ -144,7 +151,7 @@ impl Table {
             return true;
         };
 
-        if removed::decode(value).is_some() {
+        if departure::is_name(name) || removed::decode(value).is_some() {
             if let Some(entry) = Entry::new(name, offset, value) {
                 self.insert(name, entry);
             }
@@ -323,9 +330,9 @@ impl Entry {
         &self.0[self.value_at()..]
     }
 
-    /// False if the entry holds only the roles of a removed user.
+    /// False if the entry holds only the roles of a removed user, or a departure.
     fn is_user(&self) -> bool {
-        removed::decode(self.value()).is_none()
+        removed::decode(self.value()).is_none() && Departure::decode(self.value()).is_none()
     }
 
     fn id(&self) -> UserId {

@@ -16,7 +16,7 @@ use crate::AdminError;
 /// The maximum length of a user's name, which fits the subject of a certificate.
 pub const USER_NAME_BYTES_MAX: usize = 1024;
 /// The maximum number of roles of one user.
-const ROLES_MAX: usize = 256;
+pub(super) const ROLES_MAX: usize = 256;
 const ROLE_BYTES_MAX: usize = 255;
 
 /// A checked [`ScramChange`]: the new credential of a mechanism, or none.
