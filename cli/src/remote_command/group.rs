@@ -27,8 +27,8 @@ use super::{
 pub(crate) enum GroupAction {
     /// List the consumer groups and share groups of all nodes, with their state and lag.
     ///
-    /// On a terminal, a + marks a lag that omits partitions without a commit. A terminal and --json
-    /// also get the age of the oldest unread record, its trend, and the time of the last commit.
+    /// On a terminal, a + marks a lag that omits partitions without a commit. The lag time is the
+    /// age of the oldest unread record. A terminal and --json also get its trend and the last commit.
     List {
         /// Only groups whose id contains this text, in any case.
         #[arg(long, value_name = "TEXT")]
@@ -91,7 +91,7 @@ fn line(group: &Group) -> String {
         return row(group, protocol);
     }
     format!(
-        "group={} state={} type={} protocol_type={} members={} lag={} coordinator={}",
+        "group={} state={} type={} protocol_type={} members={} lag={} coordinator={} lag_seconds={}",
         escape::value(&group.id),
         escape::value(&group.state),
         escape::value(&group.group_type),
@@ -99,6 +99,7 @@ fn line(group: &Group) -> String {
         group.members,
         number(group.lag),
         group.node,
+        lag_time::seconds(group.lag_time),
     )
 }
 

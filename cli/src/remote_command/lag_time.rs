@@ -18,6 +18,14 @@ pub(super) fn readable(lag: Option<LagTime>) -> String {
     }
 }
 
+/// Formats a lag time for a script, which gets a lower bound as a plain number.
+pub(super) fn seconds(lag: Option<LagTime>) -> String {
+    match lag {
+        None | Some(LagTime::UNKNOWN) => "-".to_owned(),
+        Some(lag) => lag.seconds.to_string(),
+    }
+}
+
 /// Names the trend, unless the group has `lost` offsets to a deletion, which shortens the lag too.
 pub(super) fn trend(lag: Option<LagTime>, lost: i64) -> &'static str {
     if lost > 0 {

@@ -4,6 +4,7 @@ use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
 use mainstem_admin_types::operator::SchemaSource;
+use mainstem_config::decode_text;
 use mainstem_metadata::schemas::SchemaFile;
 use mainstem_payload::{
     FILES_MAX, Format, SOURCE_BYTES_MAX, Source, SourceFile, imports, is_built_in,
@@ -41,9 +42,12 @@ pub(crate) struct SourceArguments {
 }
 
 pub(super) fn read(path: &Path, name: String) -> Result<SourceFile, CommandError> {
-    let text = String::from_utf8(input::read(path, FILE_BYTES_MAX)?)
-        .map_err(|_| CommandError::file(path, "the file is not UTF-8"))?;
-    Ok(SourceFile { name, text })
+    let bytes = input::read(path, FILE_BYTES_MAX)?;
+    let text = decode_text(&bytes).map_err(|error| CommandError::file(path, error))?;
+    Ok(SourceFile {
+        name,
+        text: text.into_owned(),
+    })
 }
 
 impl SourceArguments {

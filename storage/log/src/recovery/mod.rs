@@ -371,10 +371,18 @@ fn tidy(
         let what = format!("{}-{}-{}", spec.id.topic.0, spec.id.index.0, entry.name);
         let place = trash::put(fs, &options.log_dir, &path, &what, options.wall_ms)
             .map_err(LogError::io(&path))?;
-        tracing::warn!(
-            partition = %spec.name, path = %path.display(), moved_to = %place.display(),
-            "segment file is not in the metadata: moved to the trash, to be deleted in one day"
-        );
+        // Other nodes compact and repack segments while this one is down.
+        if sealed_at(spec, base).is_some_and(|known| !known.held) {
+            tracing::debug!(
+                partition = %spec.name, path = %path.display(),
+                "another node has replaced the segment: moved its file to the trash"
+            );
+        } else {
+            tracing::warn!(
+                partition = %spec.name, path = %path.display(), moved_to = %place.display(),
+                "segment file is not in the metadata: moved to the trash, to be deleted in one day"
+            );
+        }
     }
 
     if !gone.is_empty() {
@@ -390,6 +398,13 @@ fn tidy(
     Ok(replaced)
 }
 
+/// Returns the sealed segment whose range has `offset`.
+fn sealed_at(spec: &PartitionSpec, offset: Offset) -> Option<&SegmentSpec> {
+    let holds =
+        |known: &&SegmentSpec| known.base <= offset && known.end.is_some_and(|end| offset < end);
+    spec.segments.iter().find(holds)
+}
+
 /// Returns true if a known sealed segment has the records of an unknown segment at `base`. The
 /// unknown segment was then either replaced, or is an uncommitted replacement.
 fn is_replaced(
@@ -398,9 +413,7 @@ fn is_replaced(
     spec: &PartitionSpec,
     base: Offset,
 ) -> Result<bool, LogError> {
-    let holds =
-        |known: &&SegmentSpec| known.base <= base && known.end.is_some_and(|end| base < end);
-    let Some(known) = spec.segments.iter().find(holds) else {
+    let Some(known) = sealed_at(spec, base) else {
         return Ok(false);
     };
     // If the known segment's file is lost, the unknown file may be the only copy.

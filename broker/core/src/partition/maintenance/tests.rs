@@ -37,7 +37,13 @@ async fn put(partition: &Partition, key: &str, value: Option<&str>, timestamp: i
 
 async fn roll(core: &Core, id: PartitionId) {
     let segment = active(core, id);
-    core.partitions.roll(id, segment).await.expect("rolled");
+    // On a busy machine, a roll behind many appends times out, and is repeated as by the broker.
+    for _ in 0..10 {
+        if core.partitions.roll(id, segment).await.is_ok() {
+            return;
+        }
+    }
+    panic!("the segment is not rolled");
 }
 
 async fn configure(core: &Core, id: PartitionId, configs: &[(&str, &str)]) {

@@ -49,6 +49,14 @@ struct RebalanceReport<'a> {
     nodes: Vec<&'a NodePlan>,
 }
 
+/// One rebalance.
+struct Run {
+    id: u32,
+    began_ms: i64,
+    /// The number of moves that the operator has agreed to.
+    announced: usize,
+}
+
 // === impl Plans ===
 
 impl Plans {
@@ -69,13 +77,18 @@ impl Plans {
     }
 
     /// Performs one step, and returns whether the step was a move.
-    fn step(&mut self, client: &Client, run: u32, began_ms: i64) -> Result<bool, CommandError> {
-        let next = self.0.iter().find_map(GroupPlan::next_move);
+    fn step(&mut self, client: &Client, run: &Run) -> Result<bool, CommandError> {
+        let mut next = self.0.iter().find_map(GroupPlan::next_move);
+        if let Some((_, to)) = &mut next {
+            to.truncate(run.announced.saturating_sub(self.moved()));
+        }
+        next.take_if(|(_, to)| to.is_empty());
+
         let step = RebalanceStep {
-            run: Some(run),
+            run: Some(run.id),
             disconnect: next.map(|(node, to)| MoveClients {
                 node,
-                connected_by_ms: began_ms,
+                connected_by_ms: run.began_ms,
                 to,
             }),
         };
@@ -92,14 +105,14 @@ impl Plans {
     }
 
     /// Moves clients until none is left to move, and the moved ones have stopped arriving.
-    fn carry_out(&mut self, client: &Client, run: u32, began_ms: i64) -> Result<(), CommandError> {
+    fn carry_out(&mut self, client: &Client, run: &Run) -> Result<(), CommandError> {
         let env = Env::real();
         let mut lines = ProgressLines::new();
         let mut progress_at = env.now();
         let mut fewest_away = 0;
 
         loop {
-            let has_moved = self.step(client, run, began_ms)?;
+            let has_moved = self.step(client, run)?;
             let away = self.sum(GroupPlan::on_their_way);
             if has_moved || away < fewest_away {
                 fewest_away = away;
@@ -128,7 +141,7 @@ impl Plans {
         }
         let has_failed = |plan: &GroupPlan| {
             let planned = plan.sum(|node| node.planned);
-            plan.is_futile() || (planned > 0 && plan.left() * 2 > planned)
+            plan.is_futile() || (planned > 0 && plan.left() >= planned)
         };
         if self.0.iter().any(has_failed) {
             return Err(CommandError::rejected(
@@ -138,7 +151,8 @@ impl Plans {
         }
         if self.sum(GroupPlan::left) > 0 {
             output::warn(
-                "the nodes are not quite even, because no client is moved twice in one run",
+                "the nodes are not even yet, because some clients chose another node than the one they were \
+                 sent to; run the command again",
             );
         }
         Ok(())
@@ -209,10 +223,17 @@ impl RebalanceArguments {
         if self.dry_run || plans.planned() == 0 {
             return self.show(options, &plans);
         }
-        let run = Env::real().random_u64() as u32;
-        let counts = begin(&client, run)?;
+
+        let id = Env::real().random_u64() as u32;
+        let counts = begin(&client, id)?;
+        let run = Run {
+            id,
+            began_ms: counts.time_ms,
+            announced: plans.planned(),
+        };
         plans = Plans::new(&counts);
-        let outcome = plans.carry_out(&client, run, counts.time_ms);
+        let outcome = plans.carry_out(&client, &run);
+
         let code = self.show(options, &plans)?;
         outcome?;
         plans.judge()?;
