@@ -3010,13 +3010,13 @@ components:
         new_passwords: {type: array, items: {type: string}, description: The users whose password was replaced by a different one.},
         conflicts: {type: array, items: {type: string}}}
     RemoveUser:
-      description: '`keep_retained` lets subscribers go on getting its retained messages. `dry_run` only counts them.'
+      description: '`keep_retained` detaches its retained messages from the user, so that they outlast its ACLs. `dry_run` only counts them.'
       type: object
       additionalProperties: false
       required: [name]
       properties: {name: {type: string}, keep_retained: {type: boolean}, dry_run: {type: boolean}}
     UserRemoved:
-      description: '`retained_withheld` is null if the messages could not be counted.'
+      description: 'Both counts are 0 after a plain removal, which withholds nothing and does not count. `retained_withheld` is null if a count has failed.'
       allOf: [{$ref: '#/components/schemas/UserChanged'}]
       required: [retained_withheld, retained_kept]
       properties: {retained_withheld: {type: [integer, 'null']}, retained_kept: {type: integer}}
@@ -3213,6 +3213,7 @@ components:
         max_packet_size: {type: integer}, state_topic: {type: string}, round_robin: {type: boolean},
         max_age: {type: integer}, live: {type: array, items: {type: string}}, live_qos0: {type: boolean},
         sasl_extension: {type: array, items: {type: string}},
+        clean_session: {type: boolean}, tls_server_name: {type: string}, local_state_topic: {type: string},
         no_bridge_bit: {type: boolean}, drop_properties: {type: array, items: {type: string, enum: [all, mainstem-link,
           origin-time-ms, user, content-type, payload-format, response-topic, correlation-data, message-expiry]}}}
     Link:

@@ -52,7 +52,7 @@ pub use mainstem_broker_mqtt::{
     MountError, MountPoint, Mqtt, MqttStats, MqttTotals, NewRoute, OutboundPhase, PayloadCharge,
     Publish, PublishError, PublishTicket, QOS2_UNANSWERED_MAX, Queued, Rejection, Resume,
     RetainedRecord, RouteInfo, RouteRule, Routes, SET_ASIDE_TOPIC, STORED_PACKET_BYTES_MAX, Sender,
-    Session, SessionEvent, SubscribeFilter, Traced, Tracer, Will,
+    Session, SessionEvent, SubscribeFilter, TopicRates, Traced, Tracer, Will,
 };
 pub use mainstem_broker_security as security;
 use mainstem_broker_security::{LoginSecrets, Quotas, Security};

@@ -7,8 +7,8 @@ use std::{
 };
 
 use mainstem_config::{
-    BrokerKey, Config, ConfigKind, HOME, Place, Sources, TierUrl, broker_keys, process_env,
-    toml_assignment,
+    BrokerKey, Config, ConfigKind, HOME, KEYS_THAT_COUNT_IF_SET, Place, Sources, TierUrl,
+    broker_keys, process_env, toml_assignment,
 };
 use mainstem_env::{Env, worker_count};
 use mainstem_process::{
@@ -22,14 +22,6 @@ use crate::{
     UnusableFiles,
     arguments::{ConfigCommand, ShowArguments},
 };
-
-/// The keys that give up a guarantee when they are set, even to their default values. `config show`
-/// comments their defaults out, so that its output can be saved as a configuration.
-const UNSAFE_IF_SET: [&str; 3] = [
-    "min.insync.replicas",
-    "mqtt.created.topics.disk.percent",
-    "mqtt.max.subscriber.lag",
-];
 
 pub(crate) fn run(command: &ConfigCommand, unusable_files: UnusableFiles) -> ExitCode {
     match command {
@@ -137,7 +129,9 @@ fn show(arguments: &ShowArguments) -> Option<String> {
         // URL is hidden.
         let is_shown = |value: &String| !is_hidden && escape::without_url_secrets(value) == *value;
         let value = config.value_of(key.name).filter(is_shown);
-        let must_stay_unset = *source == Place::Default && UNSAFE_IF_SET.contains(&key.name);
+        // Such a default is commented out, so that the output can be saved as a configuration.
+        let must_stay_unset =
+            *source == Place::Default && KEYS_THAT_COUNT_IF_SET.contains(&key.name);
         let line = match &value {
             Some(value) if must_stay_unset => {
                 format!("# {}  # {source}", toml_assignment(key, value))

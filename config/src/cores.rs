@@ -8,7 +8,7 @@ const OWN_SCHEDULER_WORKERS_MAX: usize = 4;
 impl Config {
     /// Chooses the scheduler for a node with this number of `workers`, unless the key is set.
     pub fn fit_to_workers(&mut self, workers: usize) {
-        let is_default = self.configured_value_of("mainstem.scheduler").is_none();
+        let is_default = !self.is_set("mainstem.scheduler");
         if is_default && workers > OWN_SCHEDULER_WORKERS_MAX {
             self.scheduler = SchedulerKind::Tokio;
         }

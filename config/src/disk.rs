@@ -12,14 +12,13 @@ impl Config {
     /// Whether the disk share deletes acknowledged records, which it does only if the operator has
     /// set its percentage.
     pub fn disk_share_deletes_acknowledged(&self) -> bool {
-        self.configured_value_of("mqtt.created.topics.disk.percent")
-            .is_some()
+        self.is_set("mqtt.created.topics.disk.percent")
     }
 
     /// Lowers the journal size and the reserve to suit a disk of `disk_bytes`. Explicitly set keys
     /// are unchanged.
     pub fn fit_to_disk(&mut self, disk_bytes: u64) {
-        let is_default = |name: &str| self.configured_value_of(name).is_none();
+        let is_default = |name: &str| !self.is_set(name);
         let fits_journals =
             is_default("mainstem.journal.total.bytes") && is_default("mainstem.journal.bytes");
         let fits_reserve = is_default("mainstem.low.space.bytes");

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use crate::{
     error::{Place, Problem},
     image::IMAGE_VARIABLE,
+    kafka_variables::KAFKA_PREFIX,
     load::{KAFKA_UNITS, Loader},
     server_properties::TRANSLATED,
     suggest::nearest,
@@ -36,6 +37,7 @@ pub fn process_env() -> Vec<(String, String)> {
         })
         .filter(|(name, _)| {
             name.starts_with(ENV_PREFIX)
+                || name.starts_with(KAFKA_PREFIX)
                 || [HOME, IMAGE_VARIABLE].contains(&name.as_str())
                 || AWS_REGIONS.contains(&name.as_str())
         })

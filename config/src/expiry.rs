@@ -4,7 +4,7 @@
 //! year. A client that leaks ids would fill a node in that time. So their number has a limit, at
 //! which the *dormant* ones end early, unless the operator has chosen their expiry.
 
-use crate::node::Config;
+use crate::{MqttConfig, node::Config};
 
 /// A session or group is dormant once it has been away for longer than this. Alerts and the
 /// overview ignore it, and it may end to make room.
@@ -13,8 +13,10 @@ pub const DORMANT_AFTER_MS: i64 = 7 * 86_400_000;
 const V3_EXPIRY_KEY: &str = "mqtt.persistent.client.expiration";
 const V5_EXPIRY_KEY: &str = "mqtt.max.session.expiry.interval";
 
-/// The memory that is allowed for each session: over twice what an offline one takes.
-const SESSION_BYTES: u64 = 1 << 10;
+/// The memory that is allowed for each session. An offline one takes 0.8 to 2.2 kB.
+const SESSION_BYTES: u64 = 4 << 10;
+/// The factor by which release 0.8.0 derived a higher limit of sessions.
+const FORMER_SESSIONS_FACTOR: usize = 4;
 /// The memory that is allowed for each group.
 const GROUP_BYTES: u64 = 8 << 10;
 /// A derived limit is a multiple of this, so that machines of one size get the same limit.
@@ -43,6 +45,18 @@ impl Config {
         !self.is_set(V3_EXPIRY_KEY) && !self.is_set(V5_EXPIRY_KEY)
     }
 
+    /// The number of sessions from which even those end that were offline before feature level 9. They
+    /// were stored under a higher default limit.
+    pub fn former_sessions_max(&self) -> usize {
+        let limit = self.mqtt.sessions_max;
+        if self.explicit.0.contains("mqtt.max.sessions") {
+            return limit;
+        }
+
+        let former = (limit + LIMIT_STEP) * FORMER_SESSIONS_FACTOR;
+        former.min(MqttConfig::default().sessions_max).max(limit)
+    }
+
     /// Whether dormant groups are deleted at the limit of groups.
     pub fn may_end_dormant_groups(&self) -> bool {
         !self.is_set("offsets.retention.minutes")
@@ -54,10 +68,6 @@ impl Config {
             let mqtt = &mut self.mqtt;
             mqtt.v3_session_expiry_s = mqtt.v3_session_expiry_s.min(mqtt.session_expiry_s_max);
         }
-    }
-
-    fn is_set(&self, key: &str) -> bool {
-        self.configured_value_of(key).is_some()
     }
 }
 
@@ -117,9 +127,9 @@ mod tests {
             (config.mqtt.sessions_max, config.group.groups_max)
         };
 
-        assert_eq!(limits(&[], 64), (60_000, 10_000));
-        assert_eq!(limits(&[], 1024), (1_040_000, 130_000));
-        assert_eq!(limits(&[], 16_384), (5_000_000, 1_000_000));
+        assert_eq!(limits(&[], 64), (10_000, 10_000));
+        assert_eq!(limits(&[], 1024), (260_000, 130_000));
+        assert_eq!(limits(&[], 32_768), (5_000_000, 1_000_000));
 
         let set = [
             ("mqtt.max.sessions", "5000000"),

@@ -94,7 +94,8 @@ pub(crate) fn read(path: &Path, contents: &str) -> Document {
 
         for (line, error) in errors {
             let key = if line == broken.line { &broken.key } else { "" };
-            reader.fail(line, key, syntax_problem(error));
+            let text = contents.lines().nth(line.saturating_sub(1));
+            reader.fail(line, key, syntax_problem(error, text.unwrap_or_default()));
         }
     }
 
@@ -103,7 +104,16 @@ pub(crate) fn read(path: &Path, contents: &str) -> Document {
     document
 }
 
-fn syntax_problem(error: &toml::de::Error) -> Problem {
+/// Describes an `error` in the line with this `text`.
+fn syntax_problem(error: &toml::de::Error, text: &str) -> Problem {
+    let is_unusual_blank = |char: &char| char.is_whitespace() && !char.is_ascii();
+    if let Some(blank) = text.chars().find(is_unusual_blank) {
+        let code = u32::from(blank);
+        return Problem::Syntax(format!(
+            "the line has a no-break or other special space (U+{code:04X}); replace it with an ordinary one"
+        ));
+    }
+
     let mut message = error.message();
     if message.starts_with("string values must be quoted") {
         message = "a text or a value with a unit needs straight quotes, as in \"7d\"";

@@ -14,7 +14,8 @@ section! {
         /// The only directory from which links read passwords, certificates and keys. Every broker
         /// needs the same files. Empty: `link-secrets` in the data directory.
         "mainstem.link.secrets.dir" => secrets_dir: Option<PathBuf> = None, String, OPTIONAL_PATH;
-        /// The most bytes of messages that one link sets aside. A link that has reached it blocks.
+        /// The most bytes of denied or throttled messages that one link sets aside; it then blocks. Messages
+        /// that are too large or invalid may take as much again, and are then skipped.
         "mainstem.link.set.aside.max.bytes" => set_aside_bytes_max: usize = 64 << 20, Long,
             ints(1024, 4 << 30);
     }

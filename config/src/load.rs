@@ -62,7 +62,7 @@ pub struct Sources {
     /// The configuration file, if there is one.
     pub file: Option<FileSource>,
     /// Environment variables as names and values. Only `HOME`, the AWS region variables, the
-    /// image's variable and variables with the `MAINSTEM_` prefix are used.
+    /// image's variable and variables with the prefix `MAINSTEM_` or `KAFKA_` are used.
     pub env: Vec<(String, String)>,
     /// The keys and values from the command line, from both `--set` and dedicated flags. Later
     /// entries win.
@@ -128,6 +128,9 @@ pub fn load_in_detail(sources: Sources) -> Loaded {
     }
 
     let image = ImageStart::of(&sources.env);
+    if image.is_some() {
+        loader.report_kafka_variables(&sources.env);
+    }
     if image == Some(ImageStart::Entrypoint) && !is_file_secured {
         loader.open_image_listeners();
     }

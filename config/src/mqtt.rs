@@ -127,10 +127,10 @@ section! {
         /// disconnects. Unless the key is set, it is at most `mqtt.max.session.expiry.interval`.
         "mqtt.persistent.client.expiration" => v3_session_expiry_s: u32 = 31_536_000, Long,
             ints(0, u32::MAX as i128);
-        /// The maximum number of sessions in a node's memory, which holds the stored sessions of
-        /// the whole cluster. At the limit, sessions that have been offline for over 7 days end,
-        /// oldest first, unless a key for session expiry is set. If none can end, new sessions are
-        /// rejected. Unless the key is set, it is at most one for each KiB of the node's memory.
+        /// The maximum number of persistent sessions in the cluster, all of which each node holds in
+        /// memory. At the limit, sessions that have been offline for over 7 days end, oldest first,
+        /// unless a key for session expiry is set. If none can end, new persistent sessions are
+        /// rejected. Unless the key is set, it is at most one for each 4 KiB of the node's memory.
         "mqtt.max.sessions" => sessions_max: usize = 5_000_000, Int, int_from(1);
         /// The maximum number of QoS 2 messages per client that await a PUBREL; a client that
         /// exceeds it is disconnected. A value below `mqtt.receive.maximum` counts as that.

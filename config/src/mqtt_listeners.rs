@@ -192,7 +192,7 @@ impl MqttListener {
             allow_anonymous: config.security.mqtt_allow_anonymous,
             allow_plaintext: config.insecure,
             connections_max: config.mqtt.connections_max,
-            has_default_limit: config.configured_value_of(CONNECTIONS_KEY).is_none(),
+            has_default_limit: !config.is_set(CONNECTIONS_KEY),
             mount_point: config.mqtt.mount_point.clone(),
             proxy_protocol: config.mqtt.proxy_protocol,
             proxy_trusted: config.mqtt.proxy_trusted.clone(),

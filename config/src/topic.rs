@@ -123,8 +123,9 @@ topic_table! {
     /// (`segment.ms`). The broker also accepts Kafka's `log.roll.jitter.hours`.
     "segment.jitter.ms" / Some("log.roll.jitter.ms") => segment_jitter_ms: i64 = 0, Long, long_from(0);
     /// The maximum size of a record batch in bytes, after compression. A batch above 16773120 bytes
-    /// is rejected even if this is higher, because a batch is replicated in a single message.
-    "max.message.bytes" / Some("message.max.bytes") => max_message_bytes: i32 = 1_048_588, Int,
+    /// is rejected even if this is higher, because a batch is replicated in a single message. The
+    /// default is above Kafka's, so that it takes the record of any MQTT message of the default size.
+    "max.message.bytes" / Some("message.max.bytes") => max_message_bytes: i32 = 2_359_296, Int,
         int_from(0);
     /// The compression of stored batches: `producer` keeps the producer's codec, and with any other
     /// value the broker recompresses the batches that have a different one.
@@ -224,6 +225,12 @@ topic_table! {
     "remote.storage.enable" / None => remote_storage_enable: bool = false, Boolean, BOOLEAN;
     /// Stops the uploads of a tiered topic; what is in the store stays readable.
     "remote.log.copy.disable" / None => remote_log_copy_disable: bool = false, Boolean, BOOLEAN;
+    /// Milliseconds after its seal from which a segment may be uploaded, unless
+    /// `remote.copy.lag.bytes` allows it sooner; -1: the local retention time.
+    "remote.copy.lag.ms" / None => remote_copy_lag_ms: i64 = 0, Long, long_from(-1);
+    /// Bytes of newer segments from which a segment may be uploaded, unless `remote.copy.lag.ms`
+    /// allows it sooner; -1: the local retention size.
+    "remote.copy.lag.bytes" / None => remote_copy_lag_bytes: i64 = -1, Long, long_from(-1);
     /// Allows switching `remote.storage.enable` off, which deletes the records that are only in the
     /// object store.
     "remote.log.delete.on.disable" / None => remote_log_delete_on_disable: bool = false, Boolean,
@@ -344,6 +351,19 @@ impl TopicConfig {
             ms: within(self.local_retention_ms, self.retention_ms),
             bytes: within(self.local_retention_bytes, self.retention_bytes),
         }
+    }
+
+    /// Whether a segment that was sealed `age_ms` ago, and has `newer_bytes` behind it, may be
+    /// uploaded. As in Kafka, either lag is enough, and one without a limit is not applied.
+    pub fn has_copy_lag_passed(&self, age_ms: u64, newer_bytes: u64) -> bool {
+        let limit = |lag: i64, local: i64| u64::try_from(lag).or(u64::try_from(local)).ok();
+        let local = self.local_retention();
+        let ms = limit(self.remote_copy_lag_ms, local.ms);
+        let bytes = limit(self.remote_copy_lag_bytes, local.bytes);
+
+        (ms.is_none() && bytes.is_none())
+            || ms.is_some_and(|ms| age_ms >= ms)
+            || bytes.is_some_and(|bytes| newer_bytes >= bytes)
     }
 
     /// Returns the compression of stored batches, or `None` if each batch keeps the producer's

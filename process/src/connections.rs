@@ -20,7 +20,7 @@ pub fn files_max() -> Option<u64> {
 /// and at least the key's default.
 pub fn mqtt_connections_max(config: &Config, files_max: Option<u64>, memory_bytes: u64) -> usize {
     let configured = config.mqtt.connections_max;
-    if config.configured_value_of("mqtt.max.connections").is_some() {
+    if config.is_set("mqtt.max.connections") {
         return configured;
     }
 

@@ -85,7 +85,7 @@ fn log_options(deps: &NodeDeps) -> LogOptions {
         sync_overlap: SyncOverlap::IfFaster,
         journal_linger: Duration::from_millis(storage.journal_linger_ms),
         forwarded_linger: Duration::from_millis(config.mqtt.linger_ms),
-        forwarded_linger_follows_load: config.configured_value_of("mqtt.linger.ms").is_none(),
+        forwarded_linger_follows_load: !config.is_set("mqtt.linger.ms"),
         index_interval_bytes: storage.index_interval_bytes,
         low_space_bytes: storage.low_space_bytes,
         producer_expiry: Duration::from_millis(

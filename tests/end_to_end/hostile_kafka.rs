@@ -477,7 +477,7 @@ fn a_batch_above_the_topics_limit_is_too_large() {
     let node = Node::start();
     let mut connection = Connection::open(node.kafka());
     connection.create("large");
-    let value = vec![7; 1_100_000];
+    let value = vec![7; 2_400_000];
     let (error, _) = connection.produce("large", -1, &Batch::new(&[(b"k", &value)]).encode());
     assert_eq!(error, MESSAGE_TOO_LARGE);
     assert_eq!(connection.offset("large", -1), 0);

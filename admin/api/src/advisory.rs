@@ -38,6 +38,14 @@ pub(super) fn of_node(node: &Started) -> Vec<(Severity, TopicText)> {
         add_plain(Severity::Degraded, text.to_owned());
     }
 
+    if let Some(broker) = &node.broker
+        && broker.mqtt().rejects_new_sessions()
+    {
+        let text = "new persistent sessions are rejected at mqtt.max.sessions; delete the sessions that \
+                    no device uses, or raise the limit";
+        add_plain(Severity::Degraded, text.to_owned());
+    }
+
     for text in advertised::problems(node) {
         add_plain(Severity::Degraded, text);
     }

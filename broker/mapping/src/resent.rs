@@ -16,18 +16,23 @@ impl Message {
     /// Turns the message into one that replaces no retained or last value.
     pub fn mark_resent(&mut self) {
         self.retain = false;
-        if self.properties.is_resent() {
-            return;
-        }
-
-        // The mark needs a place, and so does one further property of the link.
-        let user = &mut self.properties.user;
-        user.truncate(USER_PROPERTIES_MAX - 2);
-        user.push((RESENT_HEADER.to_owned(), RESENT_VALUE.to_owned()));
+        self.properties.mark_resent();
     }
 }
 
 impl MessageProperties {
+    /// Adds the mark. The caller clears RETAIN.
+    pub fn mark_resent(&mut self) {
+        if self.is_resent() {
+            return;
+        }
+
+        // The mark needs a place, and so does one further property of the link.
+        self.user.truncate(USER_PROPERTIES_MAX - 2);
+        self.user
+            .push((RESENT_HEADER.to_owned(), RESENT_VALUE.to_owned()));
+    }
+
     /// Whether a rewound link has sent the message again.
     pub fn is_resent(&self) -> bool {
         self.user.iter().any(|(name, _)| name == RESENT_HEADER)

@@ -91,7 +91,7 @@ pub use links::{
 };
 pub use mainstem_broker_mqtt_routes::{NewRoute, RouteDecision, RouteInfo, RouteRule, Routes};
 pub use mount::{MountError, MountPoint};
-pub use publish::{AppendOrder, Location, MessageTicket, Publisher, Sender};
+pub use publish::{AppendOrder, Location, MessageTicket, Publisher, Sender, TopicRates};
 pub use session::{
     connection::{
         adopt::Queued,
@@ -345,6 +345,11 @@ impl Mqtt {
     /// Returns the number of clients that are connected to this node.
     pub fn connected_clients(&self) -> usize {
         self.connections.sessions.online.len()
+    }
+
+    /// Whether this node rejects new persistent sessions, because of `mqtt.max.sessions`.
+    pub fn rejects_new_sessions(&self) -> bool {
+        self.connections.sessions.limit.rejects_new_sessions()
     }
 
     /// Returns this node's cumulative MQTT counters.

@@ -208,14 +208,8 @@ impl Mqtt {
             lifecycle: lifecycle.clone(),
             queue: ConnectQueue::new(sessions.owners.parts().len(), metrics.connect_queue.clone()),
             resumes: tokio::sync::Semaphore::new(crate::limits::RESUMES_PER_ROUND),
-            is_window_configured: core
-                .config
-                .configured_value_of("mqtt.max.inflight")
-                .is_some(),
-            ends_slow_consumers: core
-                .config
-                .configured_value_of("mqtt.max.subscriber.lag")
-                .is_some(),
+            is_window_configured: core.config.is_set("mqtt.max.inflight"),
+            ends_slow_consumers: core.config.is_set("mqtt.max.subscriber.lag"),
         });
         let session_admin = Arc::new(SessionAdmin {
             core: core.clone(),

@@ -26,8 +26,7 @@ pub async fn reconcile_setting(
 ) -> Result<(), SecurityError> {
     let was_enabled = || metadata.image().security.was_enabled;
     if !config.security.enable {
-        let stated = config.configured_value_of("mainstem.security.enable");
-        return if was_enabled() && stated.is_none() {
+        return if was_enabled() && !config.is_set("mainstem.security.enable") {
             Err(SecurityError::NotStated)
         } else {
             Ok(())

@@ -3,7 +3,7 @@
 //! A bridge has prefixes on each `topic` line, but a link has only one pair of prefixes. A bridge
 //! therefore becomes one link for each distinct pair.
 
-use std::{fs, os::unix::fs::DirBuilderExt, path::Path};
+use std::{fs, os::unix::fs::DirBuilderExt, path::PathBuf};
 
 use mainstem_links::{LinkSpec, check_loops, validate};
 
@@ -19,11 +19,10 @@ const DEFAULT_KEEP_ALIVE_S: u16 = 60;
 const NAME_CHARS_MAX: usize = 60;
 
 /// Bridge options, each with the value at which a bridge behaves like a link.
-const EQUIVALENT_VALUES: [(&str, &str); 5] = [
+const EQUIVALENT_VALUES: [(&str, &str); 4] = [
     ("bridge_insecure", "false"),
     ("bridge_require_ocsp", "false"),
     ("bridge_tls_version", "tlsv1.2"),
-    ("cleansession", "false"),
     ("start_type", "automatic"),
 ];
 
@@ -32,6 +31,7 @@ const EQUIVALENT_VALUES: [(&str, &str); 5] = [
 #[derive(Default)]
 pub(super) struct Bridges {
     pub(super) links: Vec<(String, LinkSpec)>,
+    pub(super) secrets_dir: PathBuf,
     /// The name and content of each secret file that a link refers to.
     secrets: Vec<(String, Vec<u8>)>,
     pub(super) notes: Vec<String>,
@@ -65,8 +65,15 @@ fn topic_words(value: &str) -> Option<impl Iterator<Item = &str>> {
 // === impl Bridges ===
 
 impl Bridges {
-    pub(super) fn of(conf: &Conf, has_security: bool) -> Result<Self, Failure> {
-        let mut bridges = Self::default();
+    pub(super) fn of(
+        conf: &Conf,
+        has_security: bool,
+        secrets_dir: PathBuf,
+    ) -> Result<Self, Failure> {
+        let mut bridges = Self {
+            secrets_dir,
+            ..Self::default()
+        };
         let queues_qos_0 = conf
             .all(&["queue_qos0_messages"])
             .last()
@@ -77,6 +84,7 @@ impl Bridges {
             let psk = section.all(&["bridge_psk", "bridge_identity"]);
             let links = bridges.links.len();
             let secrets = bridges.secrets.len();
+            let notes = bridges.notes.len();
             let added = if psk.is_empty() {
                 bridges.add(&section, has_security, queues_qos_0)?
             } else {
@@ -86,6 +94,7 @@ impl Bridges {
             if let Err(why) = added {
                 bridges.links.truncate(links);
                 bridges.secrets.truncate(secrets);
+                bridges.notes.truncate(notes);
                 let note = format!("the bridge is left out: {why}");
                 bridges.notes.push(section.0[0].note(&note));
             }
@@ -126,7 +135,9 @@ impl Bridges {
         for (number, mut spec) in specs.into_iter().enumerate() {
             let name = self.unused_name(&name);
             if number > 0 {
-                (spec.client_id, spec.state_topic) = (None, None);
+                spec.client_id = None;
+                spec.state_topic = None;
+                spec.local_state_topic = None;
             }
             let others = self.links.iter().map(|(name, spec)| (name.as_str(), spec));
             let checked = validate(&name, &spec).and_then(|()| check_loops(&name, &spec, others));
@@ -136,12 +147,6 @@ impl Bridges {
             self.links.push((name, spec));
         }
 
-        if common.state_topic.is_some() {
-            self.notes.push(connection.note(
-                "its notifications are published at the remote, and not to this node's own clients",
-            ));
-        }
-
         if self
             .links
             .iter()
@@ -149,8 +154,8 @@ impl Bridges {
             .any(|(_, spec)| !spec.out.is_empty())
         {
             self.notes.push(connection.note(
-                "a message that the remote rejects is not dropped: it is set aside with the later ones \
-                 of its topic, until `mainstem link retry`",
+                "a message that the remote rejects is set aside instead of dropped; `mainstem link show` \
+                 lists such messages",
             ));
         }
 
@@ -193,7 +198,14 @@ impl Bridges {
             let Some(line) = section.take(&[option]) else {
                 return Ok(None);
             };
-            Ok(Some(keep(suffix, read(&line.path()?)?)))
+            let original = line.path()?;
+            let copy = keep(suffix, read(&original)?);
+            self.notes.push(line.note(&format!(
+                "{} is copied to {}; the link reads only the copy, so a renewal must write there",
+                original.display(),
+                self.secrets_dir.join(&copy).display()
+            )));
+            Ok(Some(copy))
         };
         let ca = copy("bridge_cafile", "ca.pem")?;
         let is_tls = ca.is_some()
@@ -206,13 +218,20 @@ impl Bridges {
             .unwrap_or_else(|| section.default_client_id());
         let packet_bytes_max = section.take(&["bridge_max_packet_size"]).map(Line::number);
         let protocol = section.protocol()?;
+        let state_topic = section.state_topic(&client_id)?;
+        let is_local_only = flag(section.take(&["notifications_local_only"]))? == Some(true);
 
         Ok(LinkSpec {
-            on_reject: Some("set-aside".to_owned()),
             // Mosquitto accepts certificates that rustls does not.
             tls_provider: is_tls.then(|| "openssl".to_owned()),
             max_packet_size: packet_bytes_max.transpose()?.filter(|bytes| *bytes > 0),
-            state_topic: section.state_topic(&client_id)?,
+            state_topic: if is_local_only {
+                None
+            } else {
+                state_topic.clone()
+            },
+            local_state_topic: state_topic,
+            clean_session: flag(section.take(&["cleansession"]))? == Some(true),
             round_robin: flag(section.take(&["round_robin"]))? == Some(true),
             no_bridge_bit: flag(section.take(&["try_private"]))? == Some(false) && protocol != "5",
             url: section.url(is_tls)?,
@@ -258,10 +277,12 @@ impl Bridges {
         name
     }
 
-    pub(super) fn write_secrets(&self, dir: &Path) -> Result<(), Failure> {
+    pub(super) fn write_secrets(&self) -> Result<(), Failure> {
         if self.secrets.is_empty() {
             return Ok(());
         }
+
+        let dir = &self.secrets_dir;
         let created = fs::DirBuilder::new().mode(0o700).create(dir);
         created.map_err(at(dir))?;
         for (name, content) in &self.secrets {
@@ -290,7 +311,10 @@ impl<'a> Section<'a> {
 
     fn mark_equivalents(&self) {
         for line in self.all(&["bridge_insecure"]) {
-            line.leave_out("a link always verifies the remote's certificate and name");
+            line.leave_out(
+                "a link always verifies the remote's certificate and name; if the certificate has another \
+                 name than the host, give it to `mainstem link alter --tls-server-name`",
+            );
         }
         for line in self.all(&["bridge_capath"]) {
             line.leave_out("without bridge_cafile, the link trusts the system's CAs");
@@ -308,19 +332,12 @@ impl<'a> Section<'a> {
         format!("{host}.{}", self.0[0].word())
     }
 
-    /// Returns the remote topic for the bridge's notifications, which Mosquitto enables by default.
+    /// Returns the topic for the bridge's notifications, which Mosquitto enables by default.
     fn state_topic(&self, client_id: &str) -> Result<Option<String>, Failure> {
         if flag(self.take(&["notifications"]))? == Some(false) {
             return Ok(None);
         }
-        if let Some(line) = self.take(&["notifications_local_only"])
-            && line.flag()?
-        {
-            line.leave_out(
-                "a link publishes its state only at the remote; see `mainstem link show`",
-            );
-            return Ok(None);
-        }
+
         let usual = || format!("$SYS/broker/connection/{client_id}/state");
         Ok(Some(
             self.text(&["notification_topic"]).unwrap_or_else(usual),

@@ -133,9 +133,9 @@ fn import(arguments: &MosquittoArguments, start_node: StartNode) -> Result<Repor
     let source = MosquittoData::read(&conf, arguments.mosquitto_version)?;
     let dir = std::path::absolute(&arguments.out).map_err(at(&arguments.out))?;
     let mut settings = Settings::of(&conf, &source, &dir)?;
-    let bridges = Bridges::of(&conf, settings.has_security)?;
+    let bridges = Bridges::of(&conf, settings.has_security, dir.join(LINK_SECRETS))?;
     if !bridges.links.is_empty() {
-        settings.set_path("mainstem.link.secrets.dir", &dir.join(LINK_SECRETS))?;
+        settings.set_path("mainstem.link.secrets.dir", &bridges.secrets_dir)?;
     }
 
     let is_new = !dir.exists();
@@ -201,7 +201,7 @@ fn write(
             format!("{password}\n").as_bytes(),
         )?;
     }
-    bridges.write_secrets(&dir.join(LINK_SECRETS))?;
+    bridges.write_secrets()?;
 
     let loaded = load(Some(&unfinished), Sources::default());
     let config = loaded.config.map_err(|errors| {

@@ -100,7 +100,7 @@ pub(super) async fn store(
         };
         let routes = broker.mqtt().routes();
         routes
-            .add_admitting_producers(&admin, &route)
+            .add_imported(&admin, &route)
             .await
             .map_err(rejected)?;
     }
@@ -339,6 +339,7 @@ impl Importer<'_> {
                     meter: None,
                     must_keep_retain: true,
                     empty_is_tombstone: false,
+                    is_quiet: false,
                 };
 
                 let publish = self.publish_of(message, retain);

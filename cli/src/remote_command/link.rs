@@ -150,6 +150,10 @@ pub(crate) struct LinkArguments {
     /// [default: rustls].
     #[arg(long, value_name = "NAME")]
     tls_provider: Option<String>,
+    /// The name that the remote's certificate must have, which is also sent as SNI [default: the
+    /// host of --url].
+    #[arg(long, value_name = "NAME")]
+    tls_server_name: Option<String>,
     /// The local user whose ACLs bind the link in both directions. Required with security.
     #[arg(long = "as", value_name = "USER")]
     #[serde(rename = "as")]
@@ -160,8 +164,9 @@ pub(crate) struct LinkArguments {
     /// The most bytes of messages in a second, such as 1MB, in each direction [default: no limit].
     #[arg(long, value_name = "SIZE", value_parser = units::bytes::<u64>)]
     max_bytes_per_second: Option<u64>,
-    /// block or set-aside: whether a message that its destination rejects stops the link, or is kept
-    /// for `link retry` while other topics go on [default: block].
+    /// block or set-aside: whether a message that its destination rejects stops the link, or waits
+    /// with the rest of its topic for `link retry` [default: a denied or throttled topic is set aside
+    /// and tried again every minute, and a message that is too large or invalid is set aside alone].
     #[arg(long, value_name = "ACTION")]
     on_reject: Option<String>,
     /// Skip the records of --out that are older than this, except present retained values. A
@@ -200,6 +205,12 @@ pub(crate) struct LinkArguments {
     /// and otherwise 0.
     #[arg(long, value_name = "TOPIC")]
     state_topic: Option<String>,
+    /// MQTT: the same, for a topic of this cluster.
+    #[arg(long, value_name = "TOPIC")]
+    local_state_topic: Option<String>,
+    /// MQTT: leave no session at the remote, which then keeps no messages of --in during an outage.
+    #[arg(long)]
+    clean_session: bool,
     /// MQTT: take the hosts of --url in turn, instead of returning to the first.
     #[arg(long)]
     round_robin: bool,

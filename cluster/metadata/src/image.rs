@@ -113,6 +113,8 @@ pub struct Image {
     /// node that has reported none, and `#` stands for an unknown template. A gateway that has left
     /// stays while it has a template that no present node has.
     pub mount_points: OrdMap<BrokerId, BTreeSet<String>>,
+    /// The time at which the cluster rose to feature level 9.
+    pub level_9_since_ms: Option<i64>,
 }
 
 /// The restore of a backup into this cluster.
@@ -173,6 +175,9 @@ pub struct Broker {
     /// clears them. From feature level 8.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub held_topics: BTreeSet<TopicId>,
+    /// Whether the quiet publishers of those topics must wait too. From feature level 9.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holds_quiet: bool,
     /// The reason why the controller has sidelined the node. A restart clears it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sideline: Option<Sideline>,

@@ -118,6 +118,15 @@ pub struct LinkSpec {
     /// Kafka: the extensions of `OAUTHBEARER`, each as `NAME=VALUE`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sasl_extension: Vec<String>,
+    /// MQTT: whether each connection has a session of its own, which ends with it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub clean_session: bool,
+    /// The name that the remote's certificate must have, instead of the host of the URL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_server_name: Option<String>,
+    /// MQTT: the topic in this cluster that holds 1 while the link is connected, and otherwise 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_state_topic: Option<String>,
 }
 
 impl LinkSpec {
@@ -135,7 +144,13 @@ impl LinkSpec {
             || !self.live.is_empty()
             || self.live_qos0
             || !self.sasl_extension.is_empty();
-        if needs_level_5 {
+        let needs_level_9 = self.clean_session
+            || self.tls_server_name.is_some()
+            || self.local_state_topic.is_some();
+
+        if needs_level_9 {
+            FeatureLevel::V9
+        } else if needs_level_5 {
             FeatureLevel::V5
         } else if needs_level_4 {
             FeatureLevel::V4

@@ -86,6 +86,8 @@ struct Form {
     sparkplug_metrics: imbl::OrdSet<TopicId>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     mount_points: OrdMap<BrokerId, BTreeSet<String>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    level_9_since_ms: Option<i64>,
 }
 
 /// Encodes an image.
@@ -117,6 +119,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         backup_claims: image.backup_claims.clone(),
         sparkplug_metrics: image.sparkplug_metrics.clone(),
         mount_points: image.mount_points.clone(),
+        level_9_since_ms: image.level_9_since_ms,
         routes: image
             .routes
             .iter()
@@ -184,6 +187,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
         backup_claims: form.backup_claims,
         sparkplug_metrics: form.sparkplug_metrics,
         mount_points: form.mount_points,
+        level_9_since_ms: form.level_9_since_ms,
         routes,
     })
 }

@@ -119,3 +119,30 @@ fn each_listener_that_no_published_port_reaches_gets_a_warning() {
     assert_eq!(warned(IMAGE_ENTRYPOINT, &[]), [""; 0]);
     assert_eq!(warned("1", &[SECURITY]), [""; 0]);
 }
+
+#[test]
+fn a_kafka_variable_gets_a_warning_and_ends_the_start_only_if_it_is_vital() {
+    let with = |variables: &[(&str, &str)]| in_image(IMAGE_ENTRYPOINT, &[], variables);
+    let warnings = |variables| -> Vec<String> {
+        let loaded = load_in_detail(with(variables));
+        loaded.config.unwrap();
+        loaded.warnings.iter().map(ToString::to_string).collect()
+    };
+
+    let found = warnings(&[("KAFKA_NUM_PARTITIONS", "3"), ("KAFKA_PORT", "tcp://a:1")]);
+    assert!(matches!(&found[..], [one] if one.contains("MAINSTEM_NUM_PARTITIONS")));
+
+    for variable in [
+        ("KAFKA_LOG_RETENTION_HOURS", "2160"),
+        ("KAFKA_CFG_LOG_RETENTION_BYTES", "1000000000"),
+        ("KAFKA_SSL_CLIENT_AUTH", "required"),
+    ] {
+        assert!(failure(with(&[variable])).contains("rename it to MAINSTEM_"));
+    }
+
+    let set_otherwise = [
+        ("KAFKA_LOG_RETENTION_HOURS", "2160"),
+        ("MAINSTEM_LOG_RETENTION_MS", "90d"),
+    ];
+    assert_eq!(warnings(&set_otherwise).len(), 1);
+}

@@ -159,3 +159,27 @@ fn local_retention_never_exceeds_the_total() {
         assert_eq!(config.local_retention(), LocalRetention { ms, bytes });
     }
 }
+
+#[test]
+fn either_copy_lag_lets_a_segment_be_uploaded() {
+    for (lag_ms, lag_bytes, local_ms, expected) in [
+        (0, -1, -2, true),
+        (100, -1, -2, true),
+        (101, -1, -2, false),
+        (101, 50, -2, true),
+        (101, 51, -2, false),
+        (-1, -1, 101, false),
+        (-1, -1, 100, true),
+        (-1, -1, -2, true),
+    ] {
+        let config = TopicConfig {
+            remote_copy_lag_ms: lag_ms,
+            remote_copy_lag_bytes: lag_bytes,
+            local_retention_ms: local_ms,
+            retention_ms: -1,
+            ..TopicConfig::default()
+        };
+        let passed = config.has_copy_lag_passed(100, 50);
+        assert_eq!(passed, expected, "{lag_ms} {lag_bytes} {local_ms}");
+    }
+}

@@ -36,7 +36,7 @@ const KAFKA: &[(&str, ConfigKind, &str)] = &[
         ConfigKind::Long,
         "9223372036854775807",
     ),
-    ("max.message.bytes", ConfigKind::Int, "1048588"),
+    ("max.message.bytes", ConfigKind::Int, "2359296"),
     (
         "message.timestamp.after.max.ms",
         ConfigKind::Long,
@@ -52,6 +52,8 @@ const KAFKA: &[(&str, ConfigKind, &str)] = &[
     ("min.compaction.lag.ms", ConfigKind::Long, "0"),
     ("min.insync.replicas", ConfigKind::Int, "1"),
     ("preallocate", ConfigKind::Boolean, "false"),
+    ("remote.copy.lag.bytes", ConfigKind::Long, "-1"),
+    ("remote.copy.lag.ms", ConfigKind::Long, "0"),
     ("remote.log.copy.disable", ConfigKind::Boolean, "false"),
     ("remote.log.delete.on.disable", ConfigKind::Boolean, "false"),
     ("remote.storage.enable", ConfigKind::Boolean, "false"),

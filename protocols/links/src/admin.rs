@@ -33,6 +33,9 @@ mod set_aside;
 
 /// The timeout of a connection test. The asking node waits 10 s.
 const PROBE_WAIT: Duration = Duration::from_secs(9);
+/// The longest wait for the leader of a partition that is new to a link, and the pause between two looks.
+const LEADER_WAIT: Duration = Duration::from_secs(3);
+const LEADER_PAUSE: Duration = Duration::from_millis(50);
 /// The time that the link's node has to carry out an order. The asking node waits 10 s.
 const ORDER_WAIT: Duration = Duration::from_secs(9);
 /// The time that a node waits for a link to start in the requested revision.
@@ -129,7 +132,10 @@ async fn probe(
 
     let remote = Remote::new(node, name, spec);
     let probe: BoxFuture<'_, _> = match Kind::of(spec) {
-        Kind::Mqtt => Box::pin(mqtt::probe(&remote, known, on_new_session)),
+        Kind::Mqtt => Box::pin({
+            let attempts = &supervisor.attempts;
+            mqtt::probe(&remote, attempts, known, on_new_session)
+        }),
         Kind::Kafka => Box::pin(kafka::probe(&remote)),
     };
     let reason = match node.env().timeout(PROBE_WAIT, probe).await {
@@ -445,7 +451,15 @@ impl Links {
 
     async fn start_of(&self, id: PartitionId, from: Option<Start>) -> Result<Offset, Error> {
         let node = &self.0.node;
-        let found = match (node.leader_ends(id).await, from) {
+        // A topic that has just been created takes a moment to open.
+        let deadline = node.env().now() + LEADER_WAIT;
+        let mut ends = node.leader_ends(id).await;
+        while ends.is_err() && node.env().now() < deadline {
+            node.env().sleep(LEADER_PAUSE).await;
+            ends = node.leader_ends(id).await;
+        }
+
+        let found = match (ends, from) {
             (Err(_), _) => None,
             (Ok(ends), None) => Some(ends.stable_end),
             (Ok(ends), Some(Start::Earliest)) => Some(ends.log_start),

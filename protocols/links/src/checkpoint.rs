@@ -8,7 +8,8 @@
 //! and from feature level 4 the retained messages that the remote has, the deletions that
 //! each address has missed, and the Kafka producer,
 //! and from feature level 8 per partition the end of the records that a rewind sends again, and the
-//! history of the clocks
+//! history of the clocks,
+//! and from feature level 9 the remote's restores
 //! ```
 
 use std::{
@@ -22,7 +23,7 @@ use mainstem_broker_core::codec::{Reader, Writer};
 use mainstem_record::{BrokerId, Incarnation, Member, Offset, PartitionId, TopicId, murmur2};
 use uuid::Uuid;
 
-use crate::times::StoredTimes;
+use crate::{restores::RemoteRestores, times::StoredTimes};
 
 const FORMAT: u8 = 1;
 /// The most topics that are stored with a name. The limit keeps a checkpoint small.
@@ -142,6 +143,8 @@ pub(crate) struct Checkpoint {
     /// `None` for a Kafka link, and if it was written below feature level 8. Stored only together with
     /// `copies`.
     pub(crate) times: Option<StoredTimes>,
+    /// `None` for a Kafka link, and below feature level 9. Stored only together with `times`.
+    pub(crate) restores: Option<RemoteRestores>,
 }
 
 impl Sent {
@@ -357,6 +360,9 @@ impl Checkpoint {
             }
             if let Some(times) = &self.times {
                 times.write(&mut writer);
+                if let Some(restores) = &self.restores {
+                    restores.write(&mut writer);
+                }
             }
         }
         writer.finish()
@@ -421,8 +427,14 @@ impl Checkpoint {
             times = Some(StoredTimes::read(&mut reader)?);
         }
 
+        let mut restores = None;
+        if !reader.rest().is_empty() {
+            restores = Some(RemoteRestores::read(&mut reader)?);
+        }
+
         Some(Self {
             times,
+            restores,
             link_id,
             copies,
             producer,

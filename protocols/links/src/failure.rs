@@ -26,6 +26,8 @@ pub(crate) struct Failure {
     pub(crate) record: Option<String>,
     /// The local MQTT topic that `reason` and `record` name.
     pub(crate) topic: Option<String>,
+    /// The remote Kafka topic to which the failure is confined.
+    pub(crate) remote_topic: Option<String>,
 }
 
 impl Failure {
@@ -38,6 +40,7 @@ impl Failure {
             is_blocked: false,
             record: None,
             topic: None,
+            remote_topic: None,
         }
     }
 
@@ -59,6 +62,14 @@ impl Failure {
     pub(crate) fn naming(self, topic: &str) -> Self {
         Self {
             topic: Some(topic.to_owned()),
+            ..self
+        }
+    }
+
+    /// Records that the failure concerns only one topic of a Kafka remote.
+    pub(crate) fn confined_to(self, remote_topic: &str) -> Self {
+        Self {
+            remote_topic: Some(remote_topic.to_owned()),
             ..self
         }
     }

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
-    checkpoint::{Backlog, Checkpoint},
+    checkpoint::{Backlog, Checkpoint, Sent},
     decode::Decoder,
     failure::Failure,
     metrics::{Counters, Skip},
@@ -223,6 +223,14 @@ impl Feeds {
     /// The offset below which the link has sent a partition's records before a rewind.
     fn resent_end(&self, id: PartitionId) -> Offset {
         self.resent_ends.get(&id).copied().unwrap_or(Offset::ZERO)
+    }
+
+    /// Whether the remote has yet to acknowledge records that a rewind sends again.
+    pub(crate) fn is_resending(&self, sent: &Sent) -> bool {
+        let state = self.state.lock();
+        self.resent_ends.iter().any(|(id, end)| {
+            state.feeds.contains_key(id) && sent.offsets.get(id).is_some_and(|next| next < end)
+        })
     }
 
     /// Fills the outbox forever.

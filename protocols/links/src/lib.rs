@@ -13,6 +13,7 @@
 //!   memory.rs      each link's part of the node's memory  violation.rs  positions that must not be stored
 //!   rewind.rs      sending records again                    scan.rs    reads that move no position
 //!   times/         the true age of a record, despite power cuts
+//!   restores.rs    the rewind after a remote's restore
 //!
 //!   log ─► feeds.rs, decode.rs ─► outbox/  ──► mqtt/ or kafka/ ─► remote
 //!                                  ▲ ▲ ▲ acknowledgements ◄────────────┘
@@ -29,7 +30,8 @@
 //! - I-LINK-5: no record of a former owner is stored after a record of a later owner
 //!   (`ownership.rs`).
 //! - I-LINK-6: a message is confirmed only after all earlier ones of its MQTT topic, so the remote's last
-//!   message of a topic is the newest (`mqtt/window/`, `set_aside/`).
+//!   message of a topic is the newest (`mqtt/window/`, `set_aside/`). Only an unfit message is passed
+//!   by later ones, and its retry is marked as resent unless it is still the retained value.
 //! - I-LINK-7: a record below a position that a rewind has left is sent without RETAIN, and marked as resent
 //!   (`rewind.rs`, `decode.rs`).
 
@@ -51,6 +53,7 @@ mod pace;
 pub mod planted;
 mod refill;
 mod remote;
+mod restores;
 mod rewind;
 mod running;
 mod scan;

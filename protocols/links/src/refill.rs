@@ -103,7 +103,7 @@ struct RefillCursor {
     not_before: Duration,
 }
 
-fn address_hash(address: &str) -> u32 {
+pub(crate) fn address_hash(address: &str) -> u32 {
     murmur2(address.as_bytes()).cast_unsigned()
 }
 

@@ -106,7 +106,10 @@ impl Remote {
         let connecting = Box::pin(async {
             let stream = self.connect_tcp(address).await?;
             match tls {
-                Some(client) => client.handshake(address, stream).await,
+                Some(client) => {
+                    let name = self.spec.tls_server_name.as_deref();
+                    client.handshake(address, name, stream).await
+                }
                 None => Ok(Box::new(stream) as Box<dyn Io>),
             }
         });

@@ -36,7 +36,7 @@ pub(crate) async fn run(
     let ranges = if is_dry_run {
         link.outbox.sent().ranges_from(&targets)
     } else {
-        link.rewind(&targets).await?
+        link.rewind(&targets, None).await?
     };
     Ok(count(link, &image, ranges).await)
 }

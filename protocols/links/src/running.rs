@@ -7,13 +7,13 @@ use mainstem_admin_types::{
     links::{State, Status},
     topic_text::TopicText,
 };
-use mainstem_broker::{Broker, Caller};
+use mainstem_broker::{Broker, Caller, TopicRates};
 use mainstem_broker_core::routing::wire::Guard;
 use mainstem_env::Timeline;
-use mainstem_metadata::links::Link;
+use mainstem_metadata::{FeatureLevel, links::Link};
 use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -30,9 +30,11 @@ use crate::{
     ownership::Ownership,
     pace::Pace,
     remote::Remote,
+    restores::{RemoteRestores, RestoreAt},
     selection::Selection,
     set_aside::SetAside,
-    spec::{self, Kind},
+    spec::{self, Kind, OnReject},
+    supervisor::Supervisor,
     times::Times,
     violation::Violation,
 };
@@ -50,6 +52,11 @@ pub(crate) struct Running {
     pub(crate) remote: Remote,
     pub(crate) broker: Broker,
     pub(crate) backup_fault: BackupFault,
+    pub(crate) attempts: Arc<mqtt::Attempts>,
+    pub(crate) is_connected: watch::Sender<bool>,
+    pub(crate) restores: Mutex<RemoteRestores>,
+    /// The rates of the inbound MQTT topics, while this cluster's disk has no room for some of them.
+    pub(crate) topic_rates: TopicRates,
     /// The link's local user.
     pub(crate) caller: Caller,
     pub(crate) ownership: Arc<Ownership>,
@@ -83,14 +90,14 @@ pub(crate) struct Running {
 
 impl Running {
     pub(crate) fn new(
-        broker: &Broker,
-        backup_fault: BackupFault,
+        supervisor: &Supervisor,
         name: &str,
         link: Arc<Link>,
         ownership: Arc<Ownership>,
         checkpoint: Checkpoint,
         counters: Counters,
     ) -> Self {
+        let broker = &supervisor.broker;
         let selection = Arc::new(Selection::new(broker, name, &link.spec));
         let sent = checkpoint.sent.clone();
         let node = broker.link_node();
@@ -105,6 +112,7 @@ impl Running {
         };
         let received = received.in_session(&link.spec.url, &format!("{}{bit}", remote.client_id));
 
+        let restores = RemoteRestores::resume(&checkpoint, &link, &remote.hosts);
         let outbox = Outbox::new(selection.clone(), &link.spec, counters.clone(), sent);
         let outbox = Arc::new(outbox);
         let feeds = Feeds::new(
@@ -129,7 +137,11 @@ impl Running {
             remote,
             pace: Pace::new(node.env(), &link.spec),
             broker: broker.clone(),
-            backup_fault,
+            backup_fault: supervisor.backup_fault.clone(),
+            attempts: supervisor.attempts.clone(),
+            is_connected: watch::Sender::new(false),
+            restores: Mutex::new(restores),
+            topic_rates: TopicRates::default(),
             caller: selection.caller.clone(),
             marker: selection.marker.clone(),
             times: Times::new(&selection, &feeds, &checkpoint),
@@ -175,7 +187,9 @@ impl Running {
             () = self.feeds.run(self) => {}
             () = self.set_aside.run(self) => {}
             () = self.set_aside.inbound.run(self), if !self.link.paused => {}
+            () = self.set_aside.retry_held_topics(self), if !self.link.paused => {}
             () = self.attempt_forever(), if !self.link.paused => {}
+            () = Box::pin(mqtt::local_state::run(self)) => {}
             () = checkpoints => {}
             () = gauges => {}
         }
@@ -245,6 +259,7 @@ impl Running {
             condition.down_since = Some(self.remote.env.now());
         }
         condition.end(failure);
+        self.is_connected.send_replace(false);
         has_worked
     }
 
@@ -316,8 +331,8 @@ impl Running {
         let failure = cause.as_ref().or(condition.last_failure.as_ref());
         let reason = failure.map(|failure| failure.reason.clone());
         let record = cause.as_ref().and_then(|cause| cause.record.as_deref());
-        let could_set_aside =
-            !spec::sets_aside(spec) && record.and_then(|name| self.outbox.find(name)).is_some();
+        let could_set_aside = self.on_reject() == OnReject::Block
+            && record.and_then(|name| self.outbox.find(name)).is_some();
         let advice = could_set_aside
             .then(|| plain!("with --on-reject set-aside, other messages would go on"));
         let error = stall
@@ -428,10 +443,12 @@ impl Running {
     }
 
     /// Moves the positions that are beyond their `targets` back, and returns the offsets that they
-    /// have left. The supervisor starts the link again from the new checkpoint.
+    /// have left. The supervisor starts the link again from the new checkpoint. If a remote's restore
+    /// is the cause, the same checkpoint records that `restore` as handled.
     pub(crate) async fn rewind(
         &self,
         targets: &BTreeMap<PartitionId, Offset>,
+        restore: Option<RestoreAt>,
     ) -> Result<BTreeMap<PartitionId, Range<Offset>>, Failure> {
         let mut stored = self.stored.lock().await;
         let mut checkpoint = self.checkpoint(&stored)?;
@@ -441,6 +458,9 @@ impl Running {
         }
         for (id, range) in &ranges {
             checkpoint.rewind(*id, range);
+        }
+        if let Some((restores, restore)) = checkpoint.restores.as_mut().zip(restore) {
+            restores.note(restore);
         }
 
         // Even a write that fails or is abandoned may have taken effect, so the run ends either way.
@@ -481,10 +501,14 @@ impl Running {
             received: self.received.lock().clone(),
             resent_ends,
             times: None,
+            restores: None,
         };
         if matches!(Kind::of(&self.link.spec), Kind::Mqtt) {
             self.observe_time();
             checkpoint.times = Some(self.times.to_store(&image, &checkpoint));
+            if image.feature_level >= FeatureLevel::V9 {
+                checkpoint.restores = Some(self.restores.lock().clone());
+            }
         }
         Ok(checkpoint)
     }
@@ -509,6 +533,10 @@ impl Running {
 
 /// The methods that the transports call.
 impl Running {
+    pub(crate) fn on_reject(&self) -> OnReject {
+        OnReject::of(&self.link.spec, self.broker.image().feature_level)
+    }
+
     /// Brings the history of the clock up to the present, and returns that present.
     pub(crate) fn observe_time(&self) -> Timeline {
         self.times.observe(&self.selection, &self.feeds)
@@ -521,6 +549,7 @@ impl Running {
         condition.connected = Some(moment);
         condition.address = Some(address.to_owned());
         condition.transit = None;
+        self.is_connected.send_replace(true);
         if condition.blocked_by(moment).is_none() {
             tracing::info!(link = %self.name, address, "link connected");
         }

@@ -7,6 +7,7 @@ use std::{
 
 use mainstem_broker_core::core::is_legal_topic_name;
 use mainstem_broker_mapping::topic;
+use mainstem_metadata::FeatureLevel;
 use serde_json::{Map, Value};
 
 use crate::{LinkSpec, loops::MARK_PROPERTY};
@@ -47,6 +48,28 @@ pub(crate) enum Start {
     Earliest,
     /// A timestamp in milliseconds since the Unix epoch.
     Time(i64),
+}
+
+/// What a link does with a message that its destination rejects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnReject {
+    Block,
+    /// The message and the later ones of its topic are set aside until an operator acts.
+    SetAside,
+    /// The default. A denied or throttled topic is set aside, and tried again every minute. An unfit
+    /// message, which is too large or invalid, is set aside alone.
+    Continue,
+}
+
+impl OnReject {
+    pub(crate) fn of(spec: &LinkSpec, level: FeatureLevel) -> Self {
+        match spec.on_reject.as_deref() {
+            Some("set-aside") => Self::SetAside,
+            // Release 0.8.0 does not look for the set-aside messages of a link without the option.
+            None if level >= FeatureLevel::V9 => Self::Continue,
+            _ => Self::Block,
+        }
+    }
 }
 
 impl Kind {
@@ -142,9 +165,9 @@ pub(crate) fn merged(
     serde_json::from_value(Value::Object(options))
 }
 
-/// Whether a message that its destination rejects is set aside, instead of blocking the link.
-pub(crate) fn sets_aside(spec: &LinkSpec) -> bool {
-    spec.on_reject.as_deref() == Some("set-aside")
+/// Whether a link sets rejected messages aside, at this feature level or a later one.
+pub(crate) fn may_set_aside(spec: &LinkSpec) -> bool {
+    OnReject::of(spec, FeatureLevel::LATEST) != OnReject::Block
 }
 
 /// Whether `--drop-properties` covers the property `name`.
@@ -314,6 +337,7 @@ fn check_sizes(spec: &LinkSpec, url: &Url) -> Result<(), String> {
         &spec.client_id,
         &spec.from,
         &spec.state_topic,
+        &spec.local_state_topic,
     ];
     let prefixes = [&spec.local_prefix, &spec.remote_prefix];
     // An empty filter stands for the single topic that the prefixes name.
@@ -368,6 +392,8 @@ fn check_rules(spec: &LinkSpec, url: &Url) -> Result<(), String> {
         || spec.round_robin
         || !spec.drop_properties.is_empty();
     let is_property = |name: &String| PROPERTIES.split(' ').any(|known| known == name);
+    let is_publishable = |name: &str| topic::is_safe_name(name) && !topic::is_reserved(name);
+    let is_server_name = |name: &str| is_word(name, 255) || name.parse::<Ipv6Addr>().is_ok();
     let prefixes = [&spec.local_prefix, &spec.remote_prefix];
     let rates = [spec.max_messages_per_second, spec.max_bytes_per_second];
 
@@ -405,6 +431,14 @@ fn check_rules(spec: &LinkSpec, url: &Url) -> Result<(), String> {
             "--max-packet-size must be at least 128"),
         (spec.state_topic.as_deref().is_some_and(|name| !topic::is_safe_name(name)),
             "--state-topic must be an MQTT topic without a wildcard"),
+        (!is_mqtt && (spec.clean_session || spec.local_state_topic.is_some()),
+            "--clean-session and --local-state-topic are for MQTT links"),
+        (spec.local_state_topic.as_deref().is_some_and(|name| !is_publishable(name)),
+            "--local-state-topic must be an MQTT topic without a wildcard, to which a client may publish"),
+        (spec.tls_server_name.is_some() && !url.has_tls,
+            "--tls-server-name needs mqtts:// or kafkas://"),
+        (spec.tls_server_name.as_deref().is_some_and(|name| !is_server_name(name)),
+            "--tls-server-name must be a host name or an IP address, without a port"),
         (spec.no_bridge_bit && !is_v3, "--no-bridge-bit needs --protocol 3.1.1"),
         (!spec.drop_properties.is_empty() && is_v3, "--drop-properties needs --protocol 5"),
         (!spec.drop_properties.iter().all(is_property),
@@ -473,6 +507,19 @@ mod tests {
             ),
             (json!({"on_reject": "drop"}), "--on-reject"),
             (json!({"state_topic": "a/#"}), "--state-topic"),
+            (
+                json!({"local_state_topic": "$SYS/link"}),
+                "--local-state-topic",
+            ),
+            (json!({"tls_server_name": "box-7"}), "mqtts://"),
+            (
+                json!({"url": "mqtts://a", "tls_server_name": "box:8883"}),
+                "without a port",
+            ),
+            (
+                json!({"url": "kafka://a", "clean_session": true}),
+                "for MQTT links",
+            ),
             (json!({"drop_properties": ["time"]}), "origin-time-ms"),
         ];
         for (mut options, expected) in cases {

@@ -11,8 +11,14 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    BackupFault, checkpoint::Checkpoint, metrics::Metrics, ownership::Ownership, running::Running,
-    selection::Selection, set_aside,
+    BackupFault,
+    checkpoint::Checkpoint,
+    metrics::Metrics,
+    mqtt::{self, Attempts},
+    ownership::Ownership,
+    running::Running,
+    selection::Selection,
+    set_aside,
 };
 
 /// The interval at which a node with links checks for fencing, and the longest pause before a load
@@ -36,7 +42,8 @@ pub(crate) struct Supervisor {
     pub(crate) node: LinkNode,
     pub(crate) calls: LinkCalls<Self>,
     pub(crate) store: LinkStore,
-    backup_fault: BackupFault,
+    pub(crate) attempts: Arc<Attempts>,
+    pub(crate) backup_fault: BackupFault,
     metrics: Metrics,
     /// The links whose checkpoint is loaded.
     running: watch::Sender<BTreeMap<String, Arc<Running>>>,
@@ -56,6 +63,7 @@ impl Supervisor {
             node: node.clone(),
             calls: LinkCalls::new(&node, supervisor.clone()),
             store: broker.mqtt().link_store(),
+            attempts: Arc::default(),
             backup_fault,
             metrics,
             running: watch::channel(BTreeMap::new()).0,
@@ -254,15 +262,7 @@ impl Supervisor {
             return;
         };
         let counters = self.metrics.counters(&name);
-        let running = Running::new(
-            &self.broker,
-            self.backup_fault.clone(),
-            &name,
-            link,
-            ownership,
-            checkpoint,
-            counters,
-        );
+        let running = Running::new(&self, &name, link, ownership, checkpoint, counters);
         let running = Arc::new(running);
         self.running
             .send_modify(|all| drop(all.insert(name, running.clone())));
@@ -274,6 +274,9 @@ impl Supervisor {
         // last checkpoint.
         let _ = running.remote.env.timeout(SAVE_WAIT, running.save()).await;
         running.end();
+
+        let ended = Box::pin(mqtt::local_state::end(&running));
+        let _ = running.remote.env.timeout(SAVE_WAIT, ended).await;
     }
 
     async fn load(&self, name: &str, link_id: u64) -> Checkpoint {

@@ -5,6 +5,7 @@
 //! CONNECT   mainstem-link  = 1                             the client declares itself a link
 //! CONNACK   mainstem-link  = 1                             the server announces this extension
 //! CONNACK   mainstem-run   = NUMBER                        counts the starts of the server's cluster
+//! CONNACK   mainstem-restore = ID [BOOKMARK]               the server's last restore from a backup
 //! both      mainstem-clock = UPTIME STEADY WALL            the sender's clocks
 //! PUBLISH   mainstem-age   = AGE SENT HELD DOUBT RESTARTS  the stamp, in either direction
 //! ```
@@ -26,7 +27,7 @@ mod transit;
 
 use std::{fmt, str, time::Duration};
 
-use mainstem_broker::{Image, Message, MessageProperties, USER_PROPERTIES_MAX};
+use mainstem_broker::{Image, Message, MessageProperties, Session, USER_PROPERTIES_MAX};
 use mainstem_env::Timeline;
 
 pub use self::{
@@ -50,6 +51,8 @@ const HANDSHAKE: &[u8] = b"mainstem-link";
 const CLOCK: &[u8] = b"mainstem-clock";
 /// The user property with the number of the server's run.
 const RUN: &[u8] = b"mainstem-run";
+/// The user property with a [`Restored`].
+const RESTORE: &[u8] = b"mainstem-restore";
 /// The user property of a stamp.
 const STAMP: &[u8] = b"mainstem-age";
 
@@ -84,6 +87,15 @@ pub struct Origin {
     delay_s: u32,
     /// The most by which this hop may have misdated the message.
     uncertainty_s: u32,
+}
+
+/// What a server says about its last restore from a backup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Restored {
+    /// Distinguishes the restore from others. 0 if the server was never restored.
+    pub id: u64,
+    /// The bookmark of the link's last report that the server has.
+    pub bookmark: Option<String>,
 }
 
 /// Adds a link's declaration to a CONNECT, or the server's announcement to a CONNACK.
@@ -178,6 +190,39 @@ fn add_uncertainty(user: &mut Vec<(String, String)>, seconds: u32) {
 
 fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}
+
+// === impl Restored ===
+
+impl Restored {
+    pub(crate) fn of(image: &Image, session: &Session) -> Self {
+        match image.restore {
+            Some(restore) => Self {
+                id: restore.run.as_u64_pair().1.max(1),
+                bookmark: session.site_bookmark(),
+            },
+            None => Self {
+                id: 0,
+                bookmark: None,
+            },
+        }
+    }
+
+    pub(crate) fn add_to(&self, block: &mut PropertyWriter) {
+        let bookmark = self.bookmark.as_deref().unwrap_or_default();
+        let value = format!("{} {bookmark}", self.id);
+        // Only a bookmark that no link has written can be an invalid string.
+        let _ = block.user(RESTORE, value.trim_end().as_bytes());
+    }
+
+    pub fn of_handshake(block: &Properties) -> Option<Self> {
+        let (_, value) = block.user_properties().find(|(name, _)| *name == RESTORE)?;
+        let mut words = str::from_utf8(value).ok()?.split(' ');
+        Some(Self {
+            id: words.next()?.parse().ok()?,
+            bookmark: words.next().map(str::to_owned),
+        })
+    }
 }
 
 // === impl LocalAge ===

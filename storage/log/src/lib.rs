@@ -60,7 +60,7 @@ mod shard;
 pub mod verify;
 
 pub use cache_lease::{CacheKind, CacheLease};
-pub use compaction::{CompactError, CompactOptions, Compaction, Replacement, Thinned};
+pub use compaction::{CompactError, CompactOptions, Compaction, Expendable, Replacement, Thinned};
 pub use descriptors::is_out_of_descriptors;
 pub use error::{AppendError, FormatDamage, JournalDamage, LogError, PartitionError, ReadError};
 pub use event::{EVENTS_MAX, LogEvent, PartitionFailure, RollReason, ShardFailure, ShardHealth};
@@ -69,7 +69,7 @@ pub use integrity::digest::{CHUNK_BYTES, SegmentHasher};
 pub use log::Log;
 pub use options::{LogOptions, SyncOverlap};
 pub use partition::append::{
-    Ack, Append, AppendTicket, Appended, BACKDATE_BIT, BURST_BYTES_MAX, Doubt, Qos2Id,
+    Ack, Append, AppendTicket, Appended, BACKDATE_BIT, BURST_BYTES_MAX, Doubt, QUIET_BIT, Qos2Id,
     ReplicaAppend, VerificationGuard,
 };
 pub use partition::append_chain::AppendChain;
@@ -96,5 +96,8 @@ pub const QOS2_HEADER: &str = "mqtt.qos2";
 /// The name of the header that marks a record which a rewound link has sent again. Such a record may
 /// be older than its key's present value, so compaction keeps that value too.
 pub const RESENT_HEADER: &str = "mainstem-resent";
+
+/// The header of a link's copy of a message that was published at QoS 0.
+pub const QOS_0_HEADER: &str = "mainstem-qos0";
 pub use shard::activity::{IoCounts, ShardActivity};
 pub use shard::inbox::ROLL_STALL_MAX;

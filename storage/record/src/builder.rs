@@ -93,6 +93,23 @@ impl EncodedRecord {
         check_encoding(&bytes)?;
         Some(Self(bytes))
     }
+
+    /// Returns a copy with one further header behind the others.
+    #[must_use]
+    pub fn with_header(&self, name: &[u8], value: &[u8]) -> Self {
+        let mut headers = &self.0[..];
+        let fields = skip_nullable(&mut headers).and_then(|_| skip_nullable(&mut headers));
+        let mut out = self.0[..self.0.len() - headers.len()].to_vec();
+        let count = fields
+            .and_then(|_| read_varint(&mut headers).ok())
+            .expect("every constructor makes or checks the encoding");
+
+        write_varint(&mut out, count + 1);
+        out.extend_from_slice(headers);
+        put_nullable(&mut out, Some(name));
+        put_nullable(&mut out, Some(value));
+        Self(Bytes::from(out))
+    }
 }
 
 // === impl EncodedRecords ===

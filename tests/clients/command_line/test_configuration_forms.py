@@ -143,14 +143,16 @@ def test_show_prints_each_value_with_its_source_and_no_secret(tmp_path):
     again = json.loads(run("config", "show", file, "--json").stdout)
     # A secret that the file names is hidden, also if it is empty.
     assert {key: again[key]["value"] or "" for key in shown} == {key: one["value"] for key, one in shown.items()}
-    for key in ("min.insync.replicas", "mqtt.created.topics.disk.percent", "mqtt.max.subscriber.lag"):
-        assert again[key]["source"] == "default", f"a saved {key} gives up a guarantee"
+    keys = ["min.insync.replicas", "mqtt.created.topics.disk.percent", "mqtt.max.subscriber.lag", "mqtt.max.inflight"]
+    keys += ["mqtt.write.stall.ms", "mqtt.linger.ms", "offsets.retention.minutes", "mqtt.persistent.client.expiration"]
+    for key in [*keys, "mqtt.max.session.expiry.interval", "mainstem.scheduler"]:
+        assert again[key]["source"] == "default", f"a saved {key} changes a rule"
 
 
 @pytest.mark.parametrize(("workers", "scheduler"), [("4", "mainstem"), ("5", "tokio")])
 def test_show_prints_the_scheduler_that_a_node_would_choose(workers, scheduler):
     text = run("config", "show", variables={"TOKIO_WORKER_THREADS": workers}).stdout
-    assert f'mainstem.scheduler = "{scheduler}"  # default' in text.splitlines()
+    assert f'mainstem.scheduler = "{scheduler}"' in text
 
 
 @pytest.mark.parametrize(("level", "code"), [("warning", 0), ("info,mainstem_log=debug", 0), ("loud", 2)])

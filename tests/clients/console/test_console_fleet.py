@@ -106,7 +106,7 @@ def test_the_groups_with_most_lag_come_first(console, broker):
 
 def test_why_a_link_is_stuck(console, broker):
     with ScriptedRemote(lambda message: NOT_AUTHORIZED if message.payload == "secret" else ACCEPT) as remote:
-        add_link(broker, "stuck", remote, max_inflight=1)
+        add_link(broker, "stuck", remote, max_inflight=1, on_reject="block")
         publish_all(broker, "stuck/a", ["secret", "behind"])
         expect(console.tile("Links")).to_contain_text("1 stuck")
         concern = console.main.get_by_role("list", name="Needs attention").get_by_role("link", name="link stuck")
@@ -169,7 +169,6 @@ def test_a_link_is_added_paused_resumed_retried_and_removed(visit, broker):
         console.submit("Add", {"Name": "centre", "Remote URL": "tcp://127.0.0.1", "Send": "site/#\nother/#\n"})
         expect(console.dialog.get_by_role("alert")).to_contain_text("mqtt://")
         console.dialog.get_by_text("Login, prefixes and more").click()
-        console.dialog.get_by_label("Set rejected messages aside").check()
         console.submit("Add", {"Remote URL": remote.url, "Remote prefix": "berlin/"})
         expect(console.fact("State")).to_have_text("connected")
         expect(console.fact("out")).to_have_text("site/# other/#")

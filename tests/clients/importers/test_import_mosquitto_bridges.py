@@ -15,6 +15,8 @@ from harness.wait import until
 from importers.test_import_mosquitto import Imported, import_mosquitto, listens
 from importers.test_import_mosquitto_tls import CA, imported, issue
 
+LOCAL_NOTIFICATIONS = "notifications_local_only true\nnotification_topic up"
+
 
 @contextmanager
 def moved(directory, lines):
@@ -64,21 +66,23 @@ def test_a_bridges_options_become_those_of_its_link(tmp_path):
     issue(tmp_path, "root", "/CN=root", None, CA)
     bridges = {
         "usual": ("remote_clientid site", {"state_topic": "$SYS/broker/connection/site/state", "round_robin": None}),
-        "named": ("notification_topic sites/7/up", {"state_topic": "sites/7/up", "tls_provider": None}),
+        "named": ("notification_topic up/7", {"state_topic": "up/7", "local_state_topic": "up/7"}),
         "quiet": ("notifications false", {"state_topic": None, "max_packet_size": None, "no_bridge_bit": None}),
-        "local": ("notifications_local_only true", {"state_topic": None}),
+        "local": (LOCAL_NOTIFICATIONS, {"state_topic": None, "local_state_topic": "up"}),
+        "clean": ("cleansession true", {"clean_session": True, "tls_provider": None}),
         "turns": ("round_robin true", {"round_robin": True}),
         "small": ("bridge_max_packet_size 1000", {"max_packet_size": 1000}),
         "plain": ("try_private false", {"no_bridge_bit": True}),
-        "secure": (f"bridge_cafile {tmp_path}/root.crt", {"tls_provider": "openssl"}),
+        "secure": (f"bridge_cafile {tmp_path}/root.crt\nbridge_insecure true", {"tls_provider": "openssl"}),
     }
     lines = [f"connection {name}\naddress 127.0.0.1:1\ntopic {name} out 1\n{bridges[name][0]}\n" for name in bridges]
     with moved(tmp_path, "".join(lines)) as (node, report):
         links = options_by_name(node)
     for name, (_, expected) in bridges.items():
         assert {option: links[name].get(option) for option in expected} == expected, name
-        assert links[name]["on_reject"] == "set-aside"
-    assert "notifications_local_only: " in report and "mainstem link retry" in report
+        assert "on_reject" not in links[name]
+    copy = tmp_path / "node/link-secrets" / links["secure"]["ca"]
+    assert f"{tmp_path}/root.crt is copied to {copy}" in report and "--tls-server-name" in report
 
 
 def test_a_bridge_without_the_bridge_bit_carries_two_way_and_renamed_topics(tmp_path):

@@ -55,33 +55,45 @@ def test_a_producers_record_arrives_and_publishes_stay_in_one_topic(start, tmp_p
     assert [record.value for record in kafka.consume(["mqtt"])["mqtt"]] == [b"through the route", b"published"]
 
 
-def test_an_operators_route_for_all_topics_still_hides_such_records(start, tmp_path):
+def test_an_operators_route_for_all_topics_admits_such_records_too(start, tmp_path):
     node, address = start(allows_replays=True)
     kafka = Confluent(node, tmp_path)
-    kafka.produce("commands", [Record(b"pump", b"admitted")])
+    kafka.produce("commands", [Record(b"pump", b"imported")])
     ask(node, "mqtt", "route", "remove", "--filter", "#")
     ask(node, "mqtt", "route", "add", "--filter", "#", "--topic", "mqtt", "--from-now")
-    kafka.produce("commands", [Record(b"pump", b"hidden")])
+    kafka.produce("commands", [Record(b"pump", b"added")])
     ask(node, "mqtt", "route", "remove", "--filter", "#")
     kafka.produce("commands", [Record(b"pump", b"without a route")])
 
     pump = PacketClient(address, "pump")
     pump.subscribe("$replay/earliest/commands/pump")
-    assert [pump.message().payload for _ in range(2)] == [b"admitted", b"without a route"]
+    assert [pump.message().payload for _ in range(3)] == [b"imported", b"added", b"without a route"]
+
+
+def test_a_new_route_for_all_topics_uncovers_no_hidden_record(start, tmp_path):
+    node, address = start(allows_replays=True)
+    kafka = Confluent(node, tmp_path)
+    ask(node, "mqtt", "route", "remove", "--filter", "#")
+    ask(node, "mqtt", "route", "add", "--filter", "{device}/#", "--topic", "devices")
+    kafka.produce("commands", [Record(b"pump", b"hidden")])
+    ask(node, "mqtt", "route", "remove", "--filter", "{device}/#")
+    ask(node, "mqtt", "route", "add", "--filter", "#", "--topic", "mqtt", "--from-now")
+    kafka.produce("mqtt", [Record(b"commands/pump", b"through the route")])
+
+    pump = PacketClient(address, "pump")
+    pump.subscribe("$replay/earliest/commands/pump")
+    assert pump.message().payload == b"through the route"
+
+
+def test_the_topic_of_the_import_is_in_the_disk_share(start):
+    node, _ = start()
+    assert "disk_share_percent=20" in run("topic", "describe", "mqtt", *at(node)).stdout
 
 
 def test_a_subscriber_gets_no_history(start):
     node, address = start()
     assert PacketClient(address, "guest", 5).subscribe("$replay/earliest/doors/#", "doors/#") == [0x97, 1]
     assert (node.directory / "mainstem.toml").stat().st_mode & 0o007 == 0
-
-
-def test_an_export_warns_that_it_leaves_out_the_mark(start):
-    node, _ = start()
-    assert "the imported route # admits producers" in run("export", *at(node)).stderr
-    ask(node, "mqtt", "route", "remove", "--filter", "#")
-    ask(node, "mqtt", "route", "add", "--filter", "#", "--topic", "mqtt")
-    assert "admits producers" not in run("export", *at(node)).stderr
 
 
 def test_a_filter_deny_binds_a_producer(start, tmp_path):

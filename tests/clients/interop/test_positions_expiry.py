@@ -127,6 +127,9 @@ def test_a_stored_session_keeps_its_expiry_until_it_reconnects(make_broker):
 def assert_rejects_new_sessions(node):
     with closing(connect(node, "one-too-many", level=5)) as client:
         assert client.reason == QUOTA_EXCEEDED
+    with closing(PacketClient((node.host, node.mqtt_port), "clean")) as client:
+        assert client.reason == 0
+    until(lambda: "mqtt.max.sessions" in str(Api(node).get("/cluster/health")), "the health names the limit", LIMIT_S)
 
 
 def assert_oldest_dormant_sessions_make_room(nodes, calendar):

@@ -63,7 +63,7 @@ def test_a_revoked_right_blocks_the_link_until_it_is_back(node, local, remote):
     admin = remote.admin()
     remote.create("guarded")
     local.create("guarded")
-    with linked(node, "guarded", *remote.options, "--out", "guarded") as link:
+    with linked(node, "guarded", *remote.options, "--out", "guarded", "--on-reject", "block") as link:
         # The topic's first ACL takes away all that it does not allow.
         allow(USER, AclOperation.DESCRIBE)
         assert "lacks the right Write" in KafkaLink(node, "x").run("add", *remote.options, "--out", "guarded", code=1)

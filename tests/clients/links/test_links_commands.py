@@ -113,8 +113,9 @@ def test_a_message_that_expires_while_it_waits_in_the_link_is_skipped(broker):
     def expiry(seconds):
         return b"\x02" + seconds.to_bytes(4)
 
+    options = ("--in", "jobs/#", "--max-messages-per-second", "1", "--no-check")
     with ScriptedRemote() as remote:
-        with linked(broker, "paced", "--url", remote.url, "--in", "jobs/#", "--max-messages-per-second", "1"):
+        with linked(broker, "paced", "--url", remote.url, *options):
             until(lambda: remote.filters, "the link has subscribed", LIMIT_S)
             remote.publish("jobs/1", "arrives expired", expiry(0))
             for payload in ("first", "second"):

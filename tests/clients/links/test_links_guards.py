@@ -217,7 +217,7 @@ def test_an_imported_bridge_has_the_rights_that_it_had_and_the_report_says_so(tm
 def test_a_blocked_message_is_named_only_to_those_who_may_describe_its_topic(site, other):
     site.add_user("mute")
     site.allow("User:mute", "write", "--mqtt", "secret/allowed")
-    site.cli("link", "add", "spy", "--url", url(other), "--in", "secret/#", "--as", "mute")
+    site.cli("link", "add", "spy", "--url", url(other), "--in", "secret/#", "--as", "mute", "--on-reject", "block")
     wait_link(site, "spy", "it is connected", lambda link: link["state"] == "connected")
     publish(other, "secret/plans", "attack")
     assert "secret/plans" in wait_blocked(site, "spy")["last_error"]

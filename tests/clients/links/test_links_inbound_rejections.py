@@ -1,4 +1,4 @@
-"""An inbound message that is too large or invalid here blocks the link, or is set aside. None is skipped."""
+"""With `--on-reject`, an inbound message that is too large or invalid blocks the link, or is set aside."""
 
 import os
 
@@ -11,7 +11,7 @@ from harness.kafka_remote import Side
 from harness.mqtt_link import device, mosquitto, publish_all, retained, stored, wait_drained, wait_link
 from harness.scripted_remote import ScriptedRemote
 from harness.wait import until
-from links.test_links_mqtt import cli, numbers, url, wait_blocked  # noqa: F401 a fixture
+from links.test_links_mqtt import BLOCK, cli, numbers, url, wait_blocked  # noqa: F401 a fixture
 from links.test_links_set_aside import SET_ASIDE
 
 # ruff: noqa: F811 the imported fixture is an argument
@@ -44,7 +44,7 @@ def lift_limit(node, topic):
 
 def test_a_message_above_the_packet_limit_blocks_until_it_is_skipped(broker, cli, tmp_path):
     with mosquitto(tmp_path) as remote:
-        cli.run("link", "add", "packet", "--url", url(remote), "--in", "packet")
+        cli.run("link", "add", "packet", "--url", url(remote), "--in", "packet", *BLOCK)
         publish_all(remote, "packet", ["a", "x" * 2_500_000, "b"])
         link = wait_blocked(broker, "packet")
         assert "mqtt.max.packet.size" in link["last_error"] and link["skipped"] == {}
@@ -58,7 +58,7 @@ def test_a_message_above_the_packet_limit_blocks_until_it_is_skipped(broker, cli
 def test_a_message_above_the_topics_limit_blocks_until_it_fits(broker, cli, tmp_path):
     Side(broker.librdkafka()).create("fits", config=SMALL_TOPIC)
     with mosquitto(tmp_path) as remote:
-        cli.run("link", "add", "fits", "--url", url(remote), "--in", "fits")
+        cli.run("link", "add", "fits", "--url", url(remote), "--in", "fits", *BLOCK)
         publish_all(remote, "fits", ["a", LARGE, "b"])
         assert "too large" in wait_blocked(broker, "fits")["last_error"]
         lift_limit(broker, "fits")
@@ -68,7 +68,7 @@ def test_a_message_above_the_topics_limit_blocks_until_it_fits(broker, cli, tmp_
 def test_outbound_messages_go_on_while_an_inbound_one_is_blocked(broker, cli, tmp_path):
     with mosquitto(tmp_path) as remote, device(remote) as there:
         there.subscribe("up")
-        cli.run("link", "add", "ways", "--url", url(remote), "--in", "down", "--out", "up", "--paused")
+        cli.run("link", "add", "ways", "--url", url(remote), "--in", "down", "--out", "up", "--paused", *BLOCK)
         publish_all(remote, "down", ["x" * 2_500_000, "behind"])
         publish_all(broker, "up", numbers(300))
         cli.run("link", "resume", "ways")
@@ -81,7 +81,7 @@ def test_outbound_messages_go_on_while_an_inbound_one_is_blocked(broker, cli, tm
 
 def test_inbound_messages_get_through_while_an_outbound_one_is_blocked(broker, cli, tmp_path):
     with mosquitto(tmp_path, "message_size_limit 1000") as remote:
-        cli.run("link", "add", "once", "--url", url(remote), "--in", "commands", "--out", "pictures")
+        cli.run("link", "add", "once", "--url", url(remote), "--in", "commands", "--out", "pictures", *BLOCK)
         publish_all(broker, "pictures", [LARGE])
         wait_blocked(broker, "once")
         publish_all(remote, "commands", ["first"])
@@ -95,7 +95,7 @@ def test_inbound_messages_get_through_while_an_outbound_one_is_blocked(broker, c
 def test_a_qos_0_message_that_the_remote_would_not_resend_does_not_block(broker, cli, tmp_path):
     Side(broker.librdkafka()).create("brief", config=SMALL_TOPIC)
     with mosquitto(tmp_path) as remote:
-        cli.run("link", "add", "brief", "--url", url(remote), "--in", "brief")
+        cli.run("link", "add", "brief", "--url", url(remote), "--in", "brief", *BLOCK)
         wait_link(broker, "brief", "it connects", lambda link: link["state"] == "connected")
         publish_all(remote, "brief", [LARGE, "b"], qos=0)
         wait_stored(broker, "brief", ["b"])

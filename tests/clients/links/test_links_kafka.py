@@ -132,7 +132,7 @@ def test_a_record_that_is_too_large_blocks_until_it_is_skipped(node, remote, way
     target.create(name, config={"max.message.bytes": "5000"})
     source.write(name, [b"before the link"], timestamp=int(time.time() * 1000) - 1000)
     values = [os.urandom(20_000 if number in (3, 200, 201) else 300) for number in range(400)]
-    with linked(node, name, *remote.options, option, name) as link:
+    with linked(node, name, *remote.options, option, name, "--on-reject", "block") as link:
         source.write(name, values)
         for number in (3, 200, 201):
             place = f"{name}-0 offset {number + 1}"
@@ -153,7 +153,7 @@ def test_a_record_that_the_topic_rejects_blocks_until_it_is_skipped(node, remote
     for value in numbered(10):
         producer.produce(name, value, None if value == b"6" else value)
     producer.flush(LIMIT_S)
-    with linked(node, name, *remote.options, option, name, "--from", "earliest") as link:
+    with linked(node, name, *remote.options, option, name, "--from", "earliest", "--on-reject", "block") as link:
         assert link.wait_state("blocked")["blocked_record"].endswith(f"{name}-0 offset 6")
         assert target.values(name) == numbered(6)
         link.run("skip")

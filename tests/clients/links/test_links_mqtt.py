@@ -19,6 +19,7 @@ from harness.secured import basic
 from harness.wait import until
 
 RESTARTABLE = True
+BLOCK = ("--on-reject", "block")
 
 
 @pytest.fixture
@@ -126,7 +127,7 @@ def test_an_expired_message_is_skipped_and_counted(broker, cli, tmp_path):
 def test_the_remotes_size_limit_blocks_the_link_until_the_message_is_skipped(broker, cli, tmp_path, limit):
     with mosquitto(tmp_path, limit) as remote, device(remote) as there:
         there.subscribe("sized")
-        cli.run("link", "add", "sized", "--url", url(remote), "--out", "sized", "--max-inflight", 1)
+        cli.run("link", "add", "sized", "--url", url(remote), "--out", "sized", "--max-inflight", 1, *BLOCK)
         publish_all(broker, "sized", ["a", "x" * 2000, "b"])
         assert wait_blocked(broker, "sized")["skipped"] == {}
         there.expect_payloads(b"a")
@@ -177,7 +178,7 @@ def test_a_remote_that_closes_at_a_message_blocks_the_link_until_it_is_skipped(b
         return b"\x40\x02" + body[8:10]
 
     with scripted(answer) as address:
-        cli.run("link", "add", "closes", "--url", address, "--out", "closes", "--protocol", "3.1.1")
+        cli.run("link", "add", "closes", "--url", address, "--out", "closes", "--protocol", "3.1.1", *BLOCK)
         publish_all(broker, "closes", ["a", "poison", "b"])
         assert wait_blocked(broker, "closes")["blocked_record"] == "closes-0 offset 1"
         assert "skipped closes-0 offset 1" in cli.text("link", "skip", "closes")
@@ -242,6 +243,7 @@ def test_logins_and_rights_bind_both_ends(make_secured, tmp_path):
     assert "subscription to down/#" in add()
     centre.allow("User:site7", "read", "--mqtt", "down/#")
     add(code=0)
+    site.cli("link", "alter", "c", *BLOCK)
 
     publish(site, "up/a", "one")
     assert "not authorized" in wait_blocked(site, "c")["last_error"]

@@ -17,7 +17,7 @@ def centre(make_broker):
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-def test_another_broker_gets_nothing_behind_a_message_that_it_throttles(broker, cli, qos):
+def test_with_one_in_flight_another_broker_gets_nothing_behind_a_message_that_it_throttles(broker, cli, qos):
     name, throttled = f"throttled{qos}", []
 
     def answer(message):
@@ -27,7 +27,8 @@ def test_another_broker_gets_nothing_behind_a_message_that_it_throttles(broker, 
         return QUOTA_EXCEEDED
 
     with ScriptedRemote(answer) as remote:
-        cli.run("link", "add", name, "--url", remote.url, "--out", name, "--qos", qos, "--no-check", "--paused")
+        options = ("--out", name, "--qos", qos, "--max-inflight", 1, "--no-check", "--paused")
+        cli.run("link", "add", name, "--url", remote.url, *options)
         publish_all(broker, name, numbers(10))
         cli.run("link", "resume", name)
         remote.wait_for(name, "9")

@@ -96,7 +96,7 @@ def test_a_link_without_progress_says_so_in_its_state_in_the_health_and_in_a_gau
 def test_max_packet_size_keeps_a_large_message_from_an_mqtt_3_remote(broker, cli):
     with ScriptedRemote(lambda message: CLOSE if len(message.payload) > 1000 else ACCEPT) as remote:
         options = ("--out", "sized", "--protocol", "3.1.1", "--max-packet-size", 1000, "--no-check")
-        cli.run("link", "add", "sized", "--url", remote.url, *options)
+        cli.run("link", "add", "sized", "--url", remote.url, *options, "--on-reject", "block")
         publish_all(broker, "sized", ["a", "x" * 2000, "b"])
         link = wait_link(broker, "sized", "it blocks", lambda link: link["state"] == "blocked")
         assert "at most 1000 bytes" in link["last_error"]

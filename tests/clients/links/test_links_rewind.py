@@ -58,28 +58,58 @@ def resent(remote):
 
 def test_a_restored_centre_gets_the_readings_that_its_backup_lacks(broker, make_broker, tmp_path):
     old = make_broker("rewind-old")
-    with linked(broker, "restored", "--url", url(old), "--out", "readings/#") as link:
+    publish_all(broker, "readings/1", ["before the link"])
+    with linked(broker, "restored", "--url", url(old), "--out", "readings/#", "--paused") as link:
         publish_all(broker, "readings/1", ["saved"])
+        link.run("resume")
         wait_drained(broker, "restored")
-        backup_ms = moment()
+        # A link reports when it connects.
+        until(lambda: Api(old).get("/links/sites")["sites"], "the first report")
         CommandLine(old).run("backup", "--to", f"file://{tmp_path}")
         publish_all(broker, "readings/1", numbers(152))
         wait_drained(broker, "restored")
         published_ms = moment()
         old.stop()
 
-        new = make_broker("rewind-new")
+        new = make_broker("rewind-new", restartable=True)
         CommandLine(new).run("restore", "--from", f"file://{tmp_path}")
-        link.run("alter", "--url", url(new))
-        wait_drained(broker, "restored")
-        assert stored(new, "readings") == ["saved"]
-
         rewound_ms = moment()
-        assert link.run("rewind", "--to", f"@{backup_ms}").startswith("link restored sends 152 records again, from 20")
+        link.run("alter", "--url", url(new))
+        until(lambda: "151" in stored(new, "readings"), "the link rewinds by itself", LIMIT_S)
         wait_drained(broker, "restored")
-        assert stored(new, "readings") == ["saved", *numbers(152)]
+        once = stored(new, "readings")
+        assert list(dict.fromkeys(once)) == ["saved", *numbers(152)]
         headers = dict(Side(new.librdkafka()).read("readings")[-1].headers())
         assert MARK in headers and int(headers["mqtt.age"]) >= rewound_ms - published_ms - 100
+
+        for node in (new, broker):
+            node.restart()
+        publish_all(broker, "readings/1", ["later"])
+        until(lambda: "later" in stored(new, "readings"), "the next reading", LIMIT_S)
+        assert stored(new, "readings") == [*once, "later"]
+
+        assert link.run("rewind", "--to", f"@{published_ms}").startswith("link restored sends 1 record again, from 20")
+    new.stop()
+
+
+def test_a_restore_rewinds_no_link_beyond_its_last_change_of_filters(broker, make_broker, tmp_path):
+    old = make_broker("filters-old")
+    with linked(broker, "filters", "--url", url(old), "--out", "filters/open") as link:
+        until(lambda: Api(old).get("/links/sites")["sites"], "the first report")
+        CommandLine(old).run("backup", "--to", f"file://{tmp_path}")
+        publish_all(broker, "filters/private", ["never selected"])
+        wait_drained(broker, "filters")
+        link.run("alter", "--out", "filters/#")
+        publish_all(broker, "filters/private", ["selected"])
+        wait_drained(broker, "filters")
+        old.stop()
+
+        new = make_broker("filters-new")
+        CommandLine(new).run("restore", "--from", f"file://{tmp_path}")
+        link.run("alter", "--url", url(new))
+        until(lambda: stored(new, "filters"), "the link rewinds by itself", LIMIT_S)
+        wait_drained(broker, "filters")
+        assert stored(new, "filters") == ["selected"]
     new.stop()
 
 

@@ -13,7 +13,7 @@ from harness.kafka_remote import Side
 from harness.mqtt_link import device, mosquitto, publish_all, stored, wait_drained, wait_link
 from harness.scripted_remote import ACCEPT, DISCARD, NOT_AUTHORIZED, QUOTA_EXCEEDED, TOO_LARGE, ScriptedRemote
 from harness.wait import let_pass, until
-from links.test_links_mqtt import cli, numbers, url, wait_blocked  # noqa: F401 a fixture
+from links.test_links_mqtt import BLOCK, cli, numbers, url, wait_blocked  # noqa: F401 a fixture
 
 # ruff: noqa: F811 the imported fixture is an argument
 SET_ASIDE = ("--on-reject", "set-aside")
@@ -35,11 +35,11 @@ def wait_set_aside(node, name, counts):
     return {one["topic"]: one["reason"] for one in link.get("set_aside_topics", [])}
 
 
-def test_a_link_blocks_by_default_and_names_the_option_that_frees_it(broker, cli, tmp_path):
+def test_a_link_that_blocks_names_the_option_that_frees_it(broker, cli, tmp_path):
     (tmp_path / "acls").write_text("topic readwrite site/pump\n")
     with mosquitto(tmp_path, f"acl_file {tmp_path}/acls") as remote, device(remote) as there:
         there.subscribe("site/pump")
-        cli.run("link", "add", "site", "--url", url(remote), "--out", "site/#")
+        cli.run("link", "add", "site", "--url", url(remote), "--out", "site/#", *BLOCK)
         publish_all(broker, "site/new", ["denied"])
         assert "--on-reject set-aside" in wait_blocked(broker, "site")["last_error"]
         publish_all(broker, "site/pump", numbers(50))
@@ -263,7 +263,7 @@ def test_a_retry_goes_on_after_a_restart_of_the_link(broker, cli):
 def test_a_message_above_the_limit_of_a_mainstem_topic_blocks_or_is_set_aside(broker, cli, make_broker):
     centre = make_broker("small-topic")
     Api(centre).post("/topics/create", name="sized", partitions=1, configs={"max.message.bytes": "2000"})
-    cli.run("link", "add", "sized", "--url", url(centre), "--out", "sized/#")
+    cli.run("link", "add", "sized", "--url", url(centre), "--out", "sized/#", *BLOCK)
     publish_all(broker, "sized/a", ["small", "x" * 5000, "behind it"])
     assert "message too large" in wait_blocked(broker, "sized")["last_error"]
 

@@ -192,7 +192,7 @@ def test_every_node_of_a_secured_centre_lists_a_site_behind_a_gateway(request, b
         options += ["--password-file", "password", "--no-check"]
         with (
             linked(broker, "aside", *options, "--client-id", "aside", "--out", "site/#", "--on-reject", "set-aside"),
-            linked(broker, "blocked", *options, "--client-id", "blocked", "--out", "site/#"),
+            linked(broker, "blocked", *options, "--client-id", "blocked", "--out", "site/#", "--on-reject", "block"),
             linked(broker, "deaf", *options, "--client-id", "deaf", "--in", "orders/#"),
         ):
             publish_all(broker, "site/denied", ["1"])

@@ -185,7 +185,8 @@ def test_unmarked_words_are_shown_only_to_those_who_may_describe_every_topic(mak
     viewer = Api(node, basic("viewer", node.add_user("viewer")))
     node.allow("User:viewer", "describe", "--cluster")
     node.allow("User:viewer", "read", "--topic", "*")
-    node.cli("link", "add", "out", "--url", remote.url, "--out", "#", "--as", "admin", "--no-check")
+    options = ("--out", "#", "--as", "admin", "--no-check", "--on-reject", "block")
+    node.cli("link", "add", "out", "--url", remote.url, *options)
     publish(node, "ward/patient")
     whole = wait_link(node, "out", "it is blocked", lambda link: link["state"] == "blocked")["last_error"]
     assert "rejected it" in whole

@@ -125,7 +125,7 @@ def test_a_new_password_ends_every_login_with_the_old_one(node, name, change):
     assert (log_in(node, name, "old"), log_in(node, name, "new")) == (BAD_CREDENTIALS, 0)
 
 
-def test_the_session_and_its_queue_stay_and_the_will_is_dropped(node, name):
+def test_the_session_and_its_queue_stay_and_the_will_is_published(node, name):
     topic = f"ward/{name}"
     add(node, name, "old")
     device = connected(node, name, "old", name, clean=False, will=(topic, b"will"))
@@ -140,7 +140,8 @@ def test_the_session_and_its_queue_stay_and_the_will_is_dropped(node, name):
     assert by_certificate.publish(topic, b"queued") == 0
 
     device = connected(node, name, password, name, clean=False)
-    assert (device.session_present, device.message().payload) == (True, b"queued")
+    assert device.session_present
+    assert {device.message().payload for _ in range(2)} == {b"will", b"queued"}
 
 
 def test_a_waiting_tail_gets_nothing_that_was_written_after_the_change(node, name):

@@ -1,6 +1,7 @@
 """At the defaults, a flood of publishes waits on a nearly full disk, and loses no acknowledged message."""
 
 import os
+import select
 import shutil
 import socket
 import threading
@@ -107,6 +108,15 @@ def publish(node, topic, payload, **options):
         assert device.publish(topic, payload, **options) == 0
 
 
+def is_answered(client, topic, payload):
+    """Publishes, and returns whether the acknowledgement comes within two seconds."""
+    client.send(client.publish_packet(topic, payload))
+    if not select.select([client.socket], [], [], 2)[0]:
+        return False
+    client.expect_answers(PUBACK, [1])
+    return True
+
+
 def is_held(node):
     return any(COMMAND in advisory["text"] for advisory in node.status()["advisories"])
 
@@ -173,6 +183,47 @@ def test_the_share_removes_only_qos_0_messages(node):
     assert [record[-1] for record in records(node, "camera")] == acknowledged
 
 
+def test_the_share_moves_no_logs_start(node):
+    with connect(node, "camera") as camera:
+        for _ in range(60 * MIB // len(PICTURE)):
+            camera.publish("camera/preview", PICTURE, qos=0)
+        assert camera.publish("camera/event", b"door") == 0
+
+    until(lambda: node.metric(DELETED) >= 20 * MIB, "the share removes the previews", LIMIT_S)
+    assert Api(node).get("/topics/partitions", name="camera")["items"][0]["start_offset"] == 0
+    assert records(node, "camera")[-1][-1] == b"door"
+
+
+def test_quiet_clients_go_on_until_half_of_the_free_space_is_used(node):
+    with Flood(node) as flood, connect(node, "meter") as meter:
+        wait_until_held(node, node)
+        for qos in (1, 2, 1):
+            assert meter.publish("camera/meter", b"%08d" % 0, qos=qos, retain=qos == 2) == 0
+
+        acknowledged = flood.acknowledged
+        with disk.filled(node, 20 * MIB):
+            until(lambda: not is_answered(meter, "camera/meter", b"%08d" % 0), "the meter waits", LIMIT_S, every_s=0.3)
+        assert is_held(node) and flood.acknowledged == acknowledged
+        assert_never_full(node)
+
+
+def test_a_link_that_carries_a_flood_still_delivers_its_quiet_topics(node, make_broker):
+    site = make_broker("flood-site")
+    with Flood(node):
+        wait_until_held(node, node)
+        CommandLine(site).run("link", "add", "up", "--url", f"mqtt://{node.host}:{node.mqtt_port}", "--out", "camera/#")
+        for number in range(10):
+            publish(site, "camera/2", b"%08d" % 0 + PICTURE)
+            publish(site, "camera/meter", b"reading %d" % number)
+
+        def readings():
+            return [record[-1] for record in records(node, "camera") if record[-1].startswith(b"reading")]
+
+        until(lambda: b"reading 9" in readings(), "the readings arrive", LIMIT_S, every_s=1)
+        assert list(dict.fromkeys(readings())) == [b"reading %d" % number for number in range(10)]
+    site.stop()
+
+
 def test_retained_publishes_wait_too_and_resume_when_the_disk_has_room(node):
     with connect(node, "device") as device:
         for _ in range(50 * MIB // len(PICTURE)):
@@ -181,7 +232,7 @@ def test_retained_publishes_wait_too_and_resume_when_the_disk_has_room(node):
     with connect(node, "camera") as camera:
         with disk.filled(node, 30 * MIB):
             until(lambda: is_held(node), "the topic is held", LIMIT_S)
-            camera.send(camera.publish_packet("camera/state", b"on", retain=True))
+            camera.send(camera.publish_packet("camera/state", PICTURE, retain=True))
             wait_until_held(node, node)
         camera.expect_answers(PUBACK, [1])
 
@@ -222,10 +273,14 @@ def test_a_followers_disk_holds_the_flood_at_the_leader(cluster):
     until(lambda: cluster.led_by("camera", 1), "the first node leads", LIMIT_S, every_s=0.2)
 
     with Flood(cluster.nodes[2]) as flood:
-        wait_until_held(follower, leader)
+        until(lambda: is_held(follower), "the topic is held", LIMIT_S, every_s=0.1)
+        with connect(leader, "second") as second:
+            until(lambda: not is_answered(second, "camera/2", b"%08d" % 0 + PICTURE), "a publish waits", LIMIT_S)
 
         assert not is_held(leader)
         publish(leader, "valves/1", b"close")
+        for entry in cluster.nodes.values():
+            publish(entry, "camera/meter", b"%08d" % 0)
         assert_nothing_lost(cluster, flood)
         assert sorted(cluster.topic("camera")[0].isrs) == [1, 2, 3]
         reasons = Api(leader).get("/cluster/health")["reasons"]

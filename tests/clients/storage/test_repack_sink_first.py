@@ -1,4 +1,4 @@
-"""A topic that a Metadata request creates before the first publish gets the compression of MQTT, and nothing else."""
+"""A topic that a client creates before the first publish gets the compression of MQTT, and nothing else."""
 
 import pytest
 
@@ -50,9 +50,10 @@ def test_only_the_compression_is_chosen_and_only_if_the_first_record_is_a_publis
     publish(node, "produced", "declared", "limited", "configured", "plain")
     tier.produce(node, "plain", [b"command"])
     until(lambda: len(warned(node)) >= 2 and configs(node, "limited")[CODEC] == "gzip", "the choices")
+    until(lambda: configs(node, "declared")[CODEC] == "gzip", "the choice for the declared topic")
 
     for name, old in before.items():
-        chosen = {CODEC: "gzip"} if name in ("plain", "limited") else {}
+        chosen = {CODEC: "gzip"} if name in ("plain", "limited", "declared") else {}
         assert configs(node, name) == old | chosen, name
     assert warned(node) == ["configured", "plain"]
     node.stop()

@@ -107,6 +107,12 @@ pub struct SiteReport {
     /// The first few reasons for which the node is not healthy.
     #[serde(default)]
     pub faults: Vec<String>,
+    /// Whether the link still sends records again after a rewind. A [`Site`] has only the state.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_resending: bool,
+    /// The link's positions, which this cluster returns to it after a restore. A [`Site`] has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bookmark: Option<String>,
 }
 
 /// A site and its last report.
@@ -231,7 +237,7 @@ impl SiteReport {
             SiteCondition::Halted
         } else if self.set_aside > 0 {
             SiteCondition::SetAside
-        } else if self.lag_seconds > Some(BEHIND_AFTER_SECONDS) {
+        } else if self.is_resending || self.lag_seconds > Some(BEHIND_AFTER_SECONDS) {
             SiteCondition::Behind
         } else if self.health == SiteHealth::Healthy {
             SiteCondition::Ok

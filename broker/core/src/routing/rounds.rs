@@ -126,7 +126,7 @@ fn count_leaders(sample: &BTreeMap<BrokerId, usize>) -> u32 {
 /// Returns the factor by which a very busy node's period grows for this number of leaders. A period
 /// that the operator has set does not grow.
 fn stretch(config: &Config, leaders: u32) -> u32 {
-    if config.configured_value_of("mqtt.linger.ms").is_some() {
+    if config.is_set("mqtt.linger.ms") {
         return 1;
     }
     let period = Duration::from_millis(config.mqtt.linger_ms);

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstem_log::{Ack, Append, AppendError, Appended, BURST_BYTES_MAX, Doubt, Qos2Id};
+use mainstem_log::{Ack, Append, AppendError, Appended, BURST_BYTES_MAX, Doubt, QUIET_BIT, Qos2Id};
 use mainstem_record::{
     BrokerId, EncodedRecord, EncodedRecords, Incarnation, Member, Offset, PartitionId, TimestampMs,
 };
@@ -111,6 +111,20 @@ pub(crate) struct ForwardedBatch {
     pub(crate) partition: PartitionId,
     pub(crate) position: BatchPosition,
     pub(crate) items: Vec<Item>,
+}
+
+// === impl Payload ===
+
+impl Payload {
+    /// Whether the records are the publishes of a client that sends little.
+    pub(crate) fn is_quiet(&self) -> bool {
+        match self {
+            Self::Record { attributes, .. } | Self::Burst { attributes, .. } => {
+                attributes & QUIET_BIT != 0
+            }
+            Self::Records(_) => false,
+        }
+    }
 }
 
 // === impl Item ===

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
-    ApplyError, Command, ConfigLayers, Image, MIN_INSYNC_CONFIG, NewSegment, PRESENCE_TOPIC,
-    ProposeError, SegmentFlush, Topic, TopicOrigin,
+    ApplyError, Command, ConfigLayers, FeatureLevel, Image, MIN_INSYNC_CONFIG, NewSegment,
+    PRESENCE_TOPIC, ProposeError, SegmentFlush, Topic, TopicOrigin,
 };
 use mainstem_record::{BrokerId, TopicId};
 use mainstem_replication::NewPartitions;
@@ -161,7 +161,7 @@ impl TopicAdmin {
     /// Returns the initial configs of a new topic.
     pub(super) fn first_configs(&self, image: &Image, new: &NewTopic, factor: i16) -> ConfigLayers {
         // As in Kafka, an internal topic shows its cleanup policy and segment size as its own. The
-        // broker never chooses `mqtt.access`.
+        // broker chooses no `mqtt.access` for a new topic.
         let mut layers = ConfigLayers::split(new.configs.clone(), |name, _| {
             new.origin != TopicOrigin::Admin
                 && !matches!(name, "cleanup.policy" | "segment.bytes" | "mqtt.access")
@@ -211,7 +211,13 @@ impl TopicAdmin {
                 partitions: self.first_segments(new.partitions, factor, &new.replicas, flush)?,
                 leader: self.node.node_id(),
             };
-            let command = command.with_choices(chosen, image.feature_level);
+            let command = Command::WithChoices {
+                chosen,
+                command: Box::new(command),
+                grows: new.origin == TopicOrigin::Admin
+                    && new.replicas == Replicas::Default
+                    && image.feature_level >= FeatureLevel::V9,
+            };
             let command = super::mqtt::taking_level(command, &new, &config);
 
             match self.node.metadata.propose(command).await {

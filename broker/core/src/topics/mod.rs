@@ -4,6 +4,7 @@ mod changes;
 mod collision;
 pub mod configs;
 mod create;
+mod error_code;
 mod grow;
 pub mod limits;
 pub mod mqtt;
@@ -15,7 +16,7 @@ use std::{
     sync::Arc,
 };
 
-use mainstem_metadata::{ApplyError, ConfigLayers, Image, ProposeError, Topic, TopicOrigin};
+use mainstem_metadata::{ConfigLayers, Image, ProposeError, Topic, TopicOrigin};
 use mainstem_record::{BrokerId, PartitionIndex, TopicId};
 use tokio::sync::Mutex;
 use uuid::Uuid;
@@ -142,13 +143,7 @@ impl From<ErrorCode> for TopicError {
 impl From<ProposeError> for TopicError {
     fn from(error: ProposeError) -> Self {
         let code = match &error {
-            ProposeError::Apply(ApplyError::TopicExists { .. }) => ErrorCode::TopicAlreadyExists,
-            ProposeError::Apply(ApplyError::UnknownTopic) => ErrorCode::UnknownTopicOrPartition,
-            ProposeError::Apply(
-                ApplyError::TieredAndCompacted | ApplyError::TierDeletionNotAllowed,
-            ) => ErrorCode::InvalidConfig,
-            ProposeError::Apply(ApplyError::TopicProtected) => ErrorCode::TopicDeletionDisabled,
-            ProposeError::Apply(_) => ErrorCode::InvalidRequest,
+            ProposeError::Apply(error) => error_code::of(error),
             ProposeError::Unavailable(_) => ErrorCode::NotController,
             ProposeError::Fatal => ErrorCode::UnknownServerError,
         };

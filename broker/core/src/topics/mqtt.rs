@@ -31,11 +31,35 @@ pub fn configured_mqtt_access(name: &str, config: &TopicConfig) -> MqttAccess {
     })
 }
 
+/// Returns the choice that keeps a topic of MQTT open, if the compaction in its new configs `after`
+/// would close it. The topic's devices would otherwise lose the messages that wait for them.
+pub(super) fn choice_to_stay_open(
+    image: &Image,
+    topic: &Topic,
+    before: &TopicConfig,
+    after: &TopicConfig,
+) -> Option<(String, String)> {
+    let closes = before.mqtt_access.is_none()
+        && after.mqtt_access.is_none()
+        && configured_mqtt_access(&topic.name, before) == MqttAccess::Both
+        && configured_mqtt_access(&topic.name, after) == MqttAccess::None;
+    let mut routes = image.mqtt_routes.active();
+    let is_for_mqtt =
+        topic.origin == TopicOrigin::Mqtt || routes.any(|route| route.topic == topic.name);
+
+    (closes && is_for_mqtt).then(|| ("mqtt.access".to_owned(), "both".to_owned()))
+}
+
+/// Whether a topic of this origin takes the first level of its name from the overflow topic, if it is
+/// open to MQTT. A publish creates no topic for a level that has overflowed.
+pub fn may_take_level(origin: TopicOrigin) -> bool {
+    matches!(origin, TopicOrigin::Admin | TopicOrigin::AutoCreated)
+}
+
 /// Makes the `command` that creates `new` take the first level of the topic's name, if the topic is
-/// created explicitly and is open to MQTT.
+/// open to MQTT.
 pub(super) fn taking_level(command: Command, new: &NewTopic, config: &TopicConfig) -> Command {
-    if new.origin != TopicOrigin::Admin
-        || configured_mqtt_access(&new.name, config) == MqttAccess::None
+    if !may_take_level(new.origin) || configured_mqtt_access(&new.name, config) == MqttAccess::None
     {
         return command;
     }

@@ -8,7 +8,7 @@ use mainstem_broker_mqtt_base::emqx::EmqxTopics;
 use mainstem_broker_security::AdminError;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
-    Applied, ApplyError, Command, Image, ProposeError,
+    Applied, ApplyError, Command, Image, ProposeError, TopicOrigin,
     mqtt_routes::{Boundary, MqttRoute, RouteChange, RoutePattern, TopicOffsets},
 };
 
@@ -75,6 +75,15 @@ pub(super) fn draft(pattern: &RoutePattern, topic: &str) -> MqttRoute {
     }
 }
 
+/// Whether a new route [admits producers](MqttRoute::admits_producers). A route for `#` would otherwise
+/// hide the producers' records of every other topic. But it is tried before the closures, and a removed
+/// route leaves the table in the end, so it would uncover the records that those hide.
+fn may_admit_producers(image: &Image, pattern: &RoutePattern) -> bool {
+    let table = &image.mqtt_routes;
+    let hides_records = |route: &Arc<MqttRoute>| !route.is_active() && !route.admits_producers;
+    pattern.plain() == "#" && table.closures().is_empty() && !table.all().iter().any(hides_records)
+}
+
 fn contended() -> AdminError {
     let message = "the routes keep changing concurrently; try again";
     AdminError::new(ErrorCode::RequestTimedOut, message)
@@ -136,27 +145,27 @@ impl Routes {
         caller: &'a Caller,
         new: &'a NewRoute,
     ) -> BoxFuture<'a, Result<RouteInfo, AdminError>> {
-        self.add_route(caller, new, false)
+        self.add_route(caller, new, TopicOrigin::AutoCreated)
     }
 
-    /// Like [`Self::add`], for a route that [admits producers](MqttRoute::admits_producers). Only an
-    /// import adds such a route, because its cluster has no records that are hidden from MQTT.
+    /// Like [`Self::add`], for an import. Its topic takes whatever devices publish, so it is in the
+    /// disk share, like a topic that a publish has created.
     ///
     /// # Errors
     /// As for [`Self::add`].
-    pub fn add_admitting_producers<'a>(
+    pub fn add_imported<'a>(
         &'a self,
         caller: &'a Caller,
         new: &'a NewRoute,
     ) -> BoxFuture<'a, Result<RouteInfo, AdminError>> {
-        self.add_route(caller, new, true)
+        self.add_route(caller, new, TopicOrigin::Mqtt)
     }
 
     fn add_route<'a>(
         &'a self,
         caller: &'a Caller,
         new: &'a NewRoute,
-        admits_producers: bool,
+        origin: TopicOrigin,
     ) -> BoxFuture<'a, Result<RouteInfo, AdminError>> {
         Box::pin(async move {
             let core = &self.router.core;
@@ -174,9 +183,7 @@ impl Routes {
                 let version = match same {
                     Some(route) if attempt > 0 => Some(route.added.version),
                     _ => {
-                        let change = self
-                            .prepare_addition(&image, &pattern, new, admits_producers)
-                            .await?;
+                        let change = self.prepare_addition(&image, &pattern, new, origin).await?;
                         self.propose(change).await?
                     }
                 };
@@ -260,7 +267,7 @@ impl Routes {
         image: &Image,
         pattern: &RoutePattern,
         new: &NewRoute,
-        admits_producers: bool,
+        origin: TopicOrigin,
     ) -> Result<RouteChange, AdminError> {
         let router = &self.router;
         if image.is_restoring() {
@@ -277,7 +284,7 @@ impl Routes {
         let partitions = new.partitions.unwrap_or(1);
         let route = draft(pattern, &new.topic);
         router.check_losers(image, &route).await?;
-        let topic = router.create_target(&new.topic, partitions).await?;
+        let topic = router.create_target(&new.topic, partitions, origin).await?;
         let offsets = match image.topic_by_id(topic.id) {
             Some(_) => router.measure(&[&topic]).await?,
             // The topic is new, and the leaders may not have opened the partitions yet.
@@ -289,7 +296,7 @@ impl Routes {
             pattern: pattern.clone(),
             topic: topic.id,
             from_now: new.from_now,
-            admits_producers,
+            admits_producers: may_admit_producers(image, pattern),
             offsets,
             before,
         })

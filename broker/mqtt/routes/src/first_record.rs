@@ -1,7 +1,7 @@
-//! Compresses the history of a topic that a Kafka client has created before the first publish.
+//! Compresses the history of a topic that a client or an operator has created before the first publish.
 //!
-//! A sink that starts before the first device creates the topic with a Metadata request, so the
-//! topic lacks the broker's choices for MQTT. If its first record is a publish, the topic gets the
+//! Such a topic, as that of a sink that starts before the first device, lacks the broker's choices for
+//! MQTT. If its first record is a publish, the topic gets the
 //! choice of compression. Its retention and its origin stay, because the disk share would delete
 //! records that the topic has kept so far.
 //!
@@ -77,14 +77,14 @@ async fn keep_examining(core: &Arc<Core>) {
     }
 }
 
-/// Whether a Kafka client has created `topic` automatically, and the broker has not chosen a
-/// compression yet. The topic of a route has the same origin, but has a chosen retention.
+/// Whether a client or an operator has created `topic`, and the broker has not chosen a compression
+/// yet. The topic of a route has a client's origin, but has a chosen retention.
 fn lacks_choice(topic: &Topic) -> bool {
     let is_chosen = |name: &str| match &topic.layers {
         Some(layers) => layers.chosen.contains_key(name),
         None => topic.configs.contains_key(name),
     };
-    topic.origin == TopicOrigin::AutoCreated
+    matches!(topic.origin, TopicOrigin::AutoCreated | TopicOrigin::Admin)
         && !is_chosen(HISTORY_COMPRESSION_CONFIG)
         && !is_chosen("retention.ms")
 }
@@ -170,7 +170,9 @@ async fn choose_compression(core: &Core, topic: &Topic) {
     }
 
     let is_unlimited = core.partitions.topic_config(topic).retention_bytes < 0;
-    if is_unlimited && !topic.configs.contains_key("retention.bytes") {
+    let is_unintended =
+        topic.origin == TopicOrigin::AutoCreated && !topic.configs.contains_key("retention.bytes");
+    if is_unlimited && is_unintended {
         let name = &topic.name;
         tracing::warn!(
             topic = %name,

@@ -427,7 +427,9 @@ impl Router {
 
         if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
             // The route's topic was deleted, but the route stands.
-            let created = self.create_target(&route.topic, route.partitions).await;
+            let created = self
+                .create_target(&route.topic, route.partitions, TopicOrigin::AutoCreated)
+                .await;
             created.map_err(|error| PublishError::Transient(error.message))?;
             return Ok(self.settled(&self.core.image(), mqtt_topic));
         }
@@ -576,9 +578,14 @@ impl Router {
     }
 
     /// Creates the topic of a route. An operator chose the topic, so it is exempt from the count
-    /// limit and the disk budget of the topics that clients create.
-    async fn create_target(&self, name: &str, partitions: i32) -> Result<Arc<Topic>, TopicError> {
-        let new = self.new_topic(name, partitions, TopicOrigin::AutoCreated);
+    /// limit. With the `origin` `AutoCreated`, it is also exempt from the disk share.
+    async fn create_target(
+        &self,
+        name: &str,
+        partitions: i32,
+        origin: TopicOrigin,
+    ) -> Result<Arc<Topic>, TopicError> {
+        let new = self.new_topic(name, partitions, origin);
         self.core.topic_admin.ensure_topic(new).await
     }
 

@@ -4,10 +4,11 @@
 //! write of the metadata. The decision is then visible before the topic's partition is open, and a
 //! publish waits for both.
 
+use mainstem_broker_core::topics::mqtt::may_take_level;
 use mainstem_broker_mqtt_base::PublishError;
 use mainstem_config::MqttAccess;
 use mainstem_metadata::{
-    Command, Image, ProposeError, RouteTarget, Topic, TopicOrigin, mqtt_routes::RouteChange,
+    Command, Image, ProposeError, RouteTarget, Topic, mqtt_routes::RouteChange,
 };
 use mainstem_record::{PartitionId, PartitionIndex};
 
@@ -37,27 +38,27 @@ impl Router {
     }
 
     /// Records the decision for an undecided level whose publishes have gone to the overflow topic.
-    /// The explicit creation of a topic moves only a level that is recorded, so this catches up on
+    /// The creation of a topic moves only a level that is recorded, so this catches up on
     /// that move.
     pub(super) async fn record_overflowed(&self, level: &str) -> Result<(), PublishError> {
-        if self.move_to_explicit_topic(level).await? {
+        if self.move_to_own_topic(level).await? {
             return Ok(());
         }
         self.record_route(level, RouteTarget::Overflow).await?;
 
         // The topic may have been created just before the decision.
-        self.move_to_explicit_topic(level).await?;
+        self.move_to_own_topic(level).await?;
         Ok(())
     }
 
     /// Whether `own` takes the undecided level of its name, even if that level has overflowed.
     pub(super) fn takes_level(&self, own: &Topic) -> bool {
-        own.origin == TopicOrigin::Admin && self.access(own) != MqttAccess::None
+        may_take_level(own.origin) && self.access(own) != MqttAccess::None
     }
 
-    /// Sends the future publishes of `level` to the Kafka topic of that name, if an operator has
-    /// created one that is open to MQTT. Returns whether the level has moved.
-    async fn move_to_explicit_topic(&self, level: &str) -> Result<bool, PublishError> {
+    /// Sends the future publishes of `level` to the Kafka topic of that name, if there is one that
+    /// takes the level. Returns whether the level has moved.
+    async fn move_to_own_topic(&self, level: &str) -> Result<bool, PublishError> {
         let image = self.core.image();
         let own = image.topic(level);
         let Some(own) = own.filter(|own| self.takes_level(own)) else {

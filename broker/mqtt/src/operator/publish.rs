@@ -179,6 +179,7 @@ impl MqttAdmin {
             meter: None,
             must_keep_retain: true,
             empty_is_tombstone: false,
+            is_quiet: false,
         };
 
         // Subscribers that a change of the ACLs has just admitted get the message.

@@ -55,7 +55,11 @@ impl StoredSite {
             state: record.condition.state(age_ms),
             reported_at_ms: record.received_ms,
             report_age_seconds: age_ms.unsigned_abs() / 1000,
-            report: SiteReport::parse(record.json)?,
+            report: SiteReport {
+                is_resending: false,
+                bookmark: None,
+                ..SiteReport::parse(record.json)?
+            },
         })
     }
 }

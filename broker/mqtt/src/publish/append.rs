@@ -10,9 +10,10 @@ use mainstem_broker_mqtt_routes::Stamp;
 use mainstem_broker_security::{Meter, PublishKind, Rate};
 use mainstem_env::BoxFuture;
 use mainstem_log::{Ack, Append, AppendChain, Doubt, Qos2Id};
+use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Destination, Enqueued, PublishAuthor, Publisher, RoutedAccess, SessionClaim};
+use super::{Destination, Enqueued, PublishAuthor, Publisher, RoutedAccess, SessionClaim, quiet};
 
 /// The identity in whose name a message is appended.
 #[derive(Clone, Copy)]
@@ -31,6 +32,8 @@ pub struct Sender<'a> {
     /// True if an empty payload is never a Protobuf message, as in a will. A framed topic then
     /// stores a null value even without RETAIN.
     pub empty_is_tombstone: bool,
+    /// True if the message may go to a topic that is held because of a flood.
+    pub is_quiet: bool,
 }
 
 /// The ticket of a message that is enqueued, and so has a fixed position in the partition's order.
@@ -234,8 +237,12 @@ impl Publisher {
                 user: Some(&user),
                 login_rights: note.as_ref(),
             };
-            let append = self.append_of(&publish, &destination, author, identity, Ack::Durable);
-            (append?, candidate)
+            let mut append =
+                self.append_of(&publish, &destination, author, identity, Ack::Durable)?;
+            if sender.is_quiet && self.core.image().feature_level >= FeatureLevel::V9 {
+                quiet::mark(&mut append);
+            }
+            (append, candidate)
         };
 
         self.report_invalid(&destination, client_id, &publish.topic);

@@ -1,6 +1,6 @@
 //! Finds the Kafka topic and the partition in which a publish to an MQTT topic is stored.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use mainstem_broker_core::{Caller, Core};
 use mainstem_broker_mapping::{RecordKey, topic};
@@ -26,13 +26,14 @@ pub(crate) struct Destination {
     pub(super) check: Check,
 }
 
-/// Returns the size of the largest batch that a publish may create. Kafka's default
-/// `max.message.bytes` is below the size that CONNACK advertises, so only an explicit limit counts:
-/// the topic's own, or a lower one for all topics.
+/// Kafka's default `message.max.bytes`, which configurations often repeat without meaning MQTT.
+const KAFKA_MESSAGE_BYTES_MAX: i32 = 1_048_588;
+
+/// Returns the size of the largest batch that a publish may create. Only a chosen limit counts: the
+/// topic's own, or one for all topics that is below Kafka's default.
 fn batch_bytes_max(topic: &Topic, config: &TopicConfig) -> usize {
-    static DEFAULT: LazyLock<TopicConfig> = LazyLock::new(TopicConfig::default);
     let is_chosen = topic.configs.contains_key("max.message.bytes")
-        || config.max_message_bytes < DEFAULT.max_message_bytes;
+        || config.max_message_bytes < KAFKA_MESSAGE_BYTES_MAX;
     if is_chosen {
         usize::try_from(config.max_message_bytes).map_or(0, |max| max.min(BATCH_BYTES_MAX))
     } else {

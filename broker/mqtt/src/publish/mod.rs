@@ -20,6 +20,7 @@ mod destination;
 mod due;
 mod encode;
 mod enqueue;
+pub(crate) mod quiet;
 mod repeat;
 mod validate;
 
@@ -32,7 +33,6 @@ use mainstem_broker_mqtt_retained::Retained;
 use mainstem_broker_mqtt_routes::Router;
 use mainstem_record::PartitionId;
 
-pub use self::append::{AppendOrder, Location, MessageTicket, Sender};
 pub(crate) use self::{
     append::Prepared,
     check::SchemaChecks,
@@ -40,6 +40,10 @@ pub(crate) use self::{
     due::DuePublisher,
     encode::{PublishAuthor, RECORD_FRAME_BYTES_MAX},
     enqueue::{Enqueued, RetainedAppend, RoutedAccess, SessionClaim},
+};
+pub use self::{
+    append::{AppendOrder, Location, MessageTicket, Sender},
+    quiet::TopicRates,
 };
 use crate::rules::Rules;
 

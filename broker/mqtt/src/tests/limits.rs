@@ -132,6 +132,7 @@ async fn append_without_a_session_is_checked_and_waits_for_its_quota() {
         meter: Some(&meter),
         must_keep_retain: true,
         empty_is_tombstone: false,
+        is_quiet: false,
     };
     let publisher = node.mqtt().publisher();
     let append = |topic, text| publisher.append(sender, publish(topic, text, QoS::AtMostOnce, 0));

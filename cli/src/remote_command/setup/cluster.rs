@@ -25,8 +25,6 @@ pub(super) struct Cluster {
     /// The topics that have a schema.
     pub(super) schemas: BTreeSet<String>,
     pub(super) routes: Vec<Route>,
-    /// The filter of the route that admits producers, which a file cannot express.
-    pub(super) imported_route: Option<String>,
     pub(super) users: BTreeMap<String, User>,
     pub(super) acls: BTreeSet<Acl>,
     pub(super) bans: Vec<Ban>,
@@ -53,9 +51,6 @@ impl Cluster {
         };
         let unexpected = |what: String| client.unexpected(&what);
         for route in client.get::<Vec<MqttRoute>>("/api/v1/mqtt/routes")? {
-            if route.admits_producers {
-                cluster.imported_route = Some(route.filter.clone());
-            }
             let pattern = RoutePattern::parse(&route.filter, route.key.as_deref());
             cluster.routes.push(Route {
                 pattern: pattern.map_err(|error| unexpected(error.to_string()))?,

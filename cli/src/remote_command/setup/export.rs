@@ -427,13 +427,6 @@ pub(super) fn run(options: &ConnectionOptions) -> Result<ExitCode, CommandError>
         users: users.collect(),
     };
 
-    if let Some(filter) = &cluster.imported_route {
-        output::warn(&format!(
-            "the file leaves out that the imported route {filter} admits producers, so a cluster that \
-             is built from it hides their records in other Kafka topics from MQTT; remove that route \
-             from the file, or restore a backup"
-        ));
-    }
     if cluster.has_security() {
         warn_of_omissions(&client, &cluster)?;
     } else {

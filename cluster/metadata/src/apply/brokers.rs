@@ -116,6 +116,7 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
                 .and_then(|broker| broker.disk.free_percent),
         },
         held_topics: BTreeSet::new(),
+        holds_quiet: false,
         sideline: None,
     };
     image.brokers.insert(*id, broker);
@@ -395,10 +396,12 @@ pub(super) fn set_held_topics(
     image: &mut Image,
     member: Member,
     topics: &BTreeSet<TopicId>,
+    holds_quiet: bool,
 ) -> Result<Applied, ApplyError> {
     check_incarnation(image, member)?;
     set_broker(image, member.broker, |broker| {
         broker.held_topics.clone_from(topics);
+        broker.holds_quiet = holds_quiet;
     });
     Ok(Applied::BrokerChanged)
 }

@@ -75,6 +75,7 @@ pub(super) fn register(
         attributes: Default::default(),
         disk: Default::default(),
         held_topics: Default::default(),
+        holds_quiet: false,
         sideline: None,
     };
     image.brokers.insert(id, entry);

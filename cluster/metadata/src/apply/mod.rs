@@ -99,7 +99,10 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
     match command {
         Command::Barrier => Ok(Applied::Barrier),
         Command::SetClusterId { cluster_id } => set_cluster_id(image, cluster_id),
-        Command::SetFeatureLevel { level } => {
+        Command::SetFeatureLevel { level, at_ms } => {
+            if image.feature_level < crate::FeatureLevel::V9 {
+                image.level_9_since_ms = *at_ms;
+            }
             image.feature_level = image.feature_level.max(*level);
             Ok(Applied::FeatureLevelSet)
         }
@@ -119,9 +122,11 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
             Ok(mount_points::add_heard(image, *node, templates))
         }
         Command::SetDiskState { member, disk } => brokers::set_disk(image, *member, *disk),
-        Command::SetHeldTopics { member, topics } => {
-            brokers::set_held_topics(image, *member, topics)
-        }
+        Command::SetHeldTopics {
+            member,
+            topics,
+            holds_quiet,
+        } => brokers::set_held_topics(image, *member, topics, *holds_quiet),
         Command::SetSideline { member, sideline } => {
             brokers::set_sideline(image, *member, sideline.clone())
         }
@@ -147,7 +152,11 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
         Command::RemoveGateway { member } => gateways::remove(image, *member),
         Command::CreateTopic { .. } => topics::create(image, command),
         Command::CreateOpenTopic { command } => topics::create_open(image, command),
-        Command::WithChoices { chosen, command } => topics::with_choices(image, chosen, command),
+        Command::WithChoices {
+            chosen,
+            command,
+            grows,
+        } => topics::with_choices(image, chosen, *grows, command),
         Command::RaiseRestoredBases { bases } => Ok(restore::raise_bases(image, bases)),
         Command::DeleteTopic { id } => topics::delete(image, *id),
         Command::CreatePartitions {

@@ -54,7 +54,12 @@ pub(super) fn create(image: &mut Image, command: &Command) -> Result<Applied, Ap
 
 /// Applies [`Command::CreateOpenTopic`].
 pub(super) fn create_open(image: &mut Image, command: &Command) -> Result<Applied, ApplyError> {
-    let Command::WithChoices { chosen, command } = command else {
+    let Command::WithChoices {
+        chosen,
+        command,
+        grows,
+    } = command
+    else {
         return Err(ApplyError::UnknownTopic);
     };
     let Command::CreateTopic { id, name, .. } = &**command else {
@@ -62,12 +67,12 @@ pub(super) fn create_open(image: &mut Image, command: &Command) -> Result<Applie
     };
     let decision = image.routes.get(name);
     if decision.is_none_or(|decision| decision.target != RouteTarget::Overflow) {
-        return with_choices(image, chosen, command);
+        return with_choices(image, chosen, *grows, command);
     }
 
     // The topic must not exist if the move fails.
     let mut next = image.clone();
-    let created = with_choices(&mut next, chosen, command)?;
+    let created = with_choices(&mut next, chosen, *grows, command)?;
     super::mqtt_routes::move_level(&mut next, *id)?;
     *image = next;
     Ok(created)
@@ -245,6 +250,7 @@ pub(super) fn set_replication_factor(
 pub(super) fn with_choices(
     image: &mut Image,
     chosen: &BTreeMap<String, String>,
+    grows: bool,
     command: &Command,
 ) -> Result<Applied, ApplyError> {
     match command {
@@ -256,6 +262,7 @@ pub(super) fn with_choices(
             topic_mut(image, *id)?.layers = Some(Arc::new(ConfigLayers {
                 own: configs.clone(),
                 chosen: chosen.clone(),
+                grows,
                 ..ConfigLayers::default()
             }));
             Ok(created)

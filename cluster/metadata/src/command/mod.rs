@@ -67,7 +67,12 @@ pub enum Command {
     },
     /// Raises the feature level. A lower level changes nothing. Only the metadata leader proposes
     /// this command, once every member supports the level. Returns [`Applied::FeatureLevelSet`].
-    SetFeatureLevel { level: FeatureLevel },
+    SetFeatureLevel {
+        level: FeatureLevel,
+        /// The proposer's time, from feature level 9.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        at_ms: Option<i64>,
+    },
     /// Registers a new incarnation of a broker. Returns [`Applied::Registered`].
     ///
     /// The command is a compare-and-set on the previous incarnation, so a replay changes nothing
@@ -130,6 +135,8 @@ pub enum Command {
     SetHeldTopics {
         member: Member,
         topics: BTreeSet<TopicId>,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        holds_quiet: bool,
     },
     /// Removes a broker that has lost records of an open segment from the segment's ISR and ELR
     /// (R49). Nothing changes if the segment is not open. Returns [`Applied::BrokerChanged`].
@@ -221,6 +228,9 @@ pub enum Command {
     WithChoices {
         chosen: BTreeMap<String, String>,
         command: Box<Command>,
+        /// See [`ConfigLayers::grows`](crate::ConfigLayers::grows). Only a creation takes it.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        grows: bool,
     },
     /// Applies a [`Command::WithChoices`] that creates a topic which is open to MQTT. If the first
     /// level of the topic's name goes to the overflow topic, also applies
@@ -477,7 +487,11 @@ impl Command {
     pub fn with_choices(mut self, chosen: BTreeMap<String, String>, level: FeatureLevel) -> Self {
         if level >= FeatureLevel::V5 {
             let command = Box::new(self);
-            return Self::WithChoices { chosen, command };
+            return Self::WithChoices {
+                chosen,
+                command,
+                grows: false,
+            };
         }
         if let Self::CreateTopic { configs: own, .. } | Self::AlterTopicConfigs { set: own, .. } =
             &mut self
@@ -491,8 +505,11 @@ impl Command {
     /// would send a forgotten command to old nodes. Levels 1 to 8 are released and get no new ones.
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
-            Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
-            Self::CreateOpenTopic { .. } => FeatureLevel::V8,
+            Self::SetFeatureLevel { level, .. } => FeatureLevel::V2.max(*level),
+            Self::SetHeldTopics { holds_quiet, .. } if *holds_quiet => FeatureLevel::V9,
+            Self::WithChoices { grows, .. } if *grows => FeatureLevel::V9,
+            Self::RestoreTopic { topic } if topic.needs_level_9() => FeatureLevel::V9,
+            Self::CreateOpenTopic { command } => FeatureLevel::V8.max(command.feature_level()),
             Self::AlterMqttRoutes { change } if change.needs_level_8() => FeatureLevel::V8,
             Self::RecordDowntime { .. } => FeatureLevel::V8,
             Self::RestoreTopic { topic } if topic.needs_level_8() => FeatureLevel::V8,

@@ -89,6 +89,10 @@ pub struct RestoredSegment {
 }
 
 impl RestoredTopic {
+    pub(super) fn needs_level_9(&self) -> bool {
+        self.layers.as_ref().is_some_and(|layers| layers.grows)
+    }
+
     pub(super) fn needs_level_8(&self) -> bool {
         self.partitions
             .iter()

@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn a_command_has_the_format_of_its_feature_level() {
         let level = crate::FeatureLevel::V2;
-        let envelope = Envelope::new(Command::SetFeatureLevel { level });
+        let envelope = Envelope::new(Command::SetFeatureLevel { level, at_ms: None });
         assert_eq!(
             serde_json::to_string(&envelope).expect("encode"),
             r#"{"format":4,"command":{"SetFeatureLevel":{"level":2}}}"#

@@ -21,6 +21,10 @@ pub struct ConfigLayers {
     /// default would keep less. Empty below feature level 6.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub reset: BTreeSet<String>,
+    /// Whether the broker has chosen the replication factor of a topic that an admin request has
+    /// created, and so raises it as the cluster grows. False below feature level 9.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub grows: bool,
 }
 
 impl ConfigLayers {
@@ -36,8 +40,11 @@ impl ConfigLayers {
         let (chosen, own) = configs
             .into_iter()
             .partition(|(name, value)| is_chosen(name, value));
-        let reset = BTreeSet::new();
-        Self { own, chosen, reset }
+        Self {
+            own,
+            chosen,
+            ..Self::default()
+        }
     }
 
     /// Applies a user's change in a cluster at `level`: first `delete`, and then `set`.
@@ -74,7 +81,10 @@ impl ConfigLayers {
         });
         let mut chosen = self.chosen.clone();
         chosen.retain(|name, _| configs.contains_key(name));
-        let reset = self.reset.clone();
-        Self { own, chosen, reset }
+        Self {
+            own,
+            chosen,
+            ..self.clone()
+        }
     }
 }

@@ -75,6 +75,7 @@ fn registered(incarnation: u64) -> Broker {
         attributes: Default::default(),
         disk: Default::default(),
         held_topics: Default::default(),
+        holds_quiet: false,
         sideline: None,
         request: request(incarnation),
     }

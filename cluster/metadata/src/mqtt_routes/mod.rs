@@ -67,7 +67,7 @@ pub struct MqttRoute {
     /// has false if it holds from the start of the overflow topic.
     pub from_now: bool,
     /// True if a producer's record in another Kafka topic keeps the MQTT topic that it would have
-    /// without this route. Only an import sets this, from feature level 8.
+    /// without this route. Only a route for `#` has this, from feature level 8.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub admits_producers: bool,
     /// The boundary at which the route began. The boundary's version identifies the route.

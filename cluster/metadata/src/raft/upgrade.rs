@@ -226,7 +226,8 @@ impl RaftLog {
         if !self.member_ids().iter().eq(reports.0.keys()) {
             return;
         }
-        let envelope = Envelope::new(Command::SetFeatureLevel { level });
+        let at_ms = (level >= FeatureLevel::V9).then(|| self.env.wall_ms());
+        let envelope = Envelope::new(Command::SetFeatureLevel { level, at_ms });
         let Proposed::Applied(_, Ok(_)) = self.write_here(envelope, PROPOSE_MAX).await else {
             return;
         };

@@ -22,7 +22,6 @@ function add(fields: Fields) {
     password_file: fields.optional("password-file"),
     ca: fields.optional("ca"),
     from: fields.isChecked("earliest") ? "earliest" : undefined,
-    on_reject: fields.isChecked("set-aside") ? ("set-aside" as const) : undefined,
   };
   const request = { name: fields.text("name"), options, check: fields.isChecked("check") };
   return warned({ set_link: options }, fields, "Add", async () => {
@@ -78,7 +77,6 @@ export function AddLink() {
             <Notice tone="warn">Without a slash at its end, the prefix joins the first level of each topic.</Notice>
           )}
           <Check label="Also send the messages that are already stored" name="earliest" />
-          <Check label="Set rejected messages aside instead of blocking" name="set-aside" />
           <small>The command mainstem link alter sets all further options.</small>
         </div>
       </details>

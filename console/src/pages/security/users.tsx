@@ -123,8 +123,8 @@ function Remove({ name }: { name: string }) {
         A certificate or token with this name can still log in, and stays bound by the Denies of the user's roles. To
         keep it out, ban the user first.
       </p>
-      <p>Subscribers no longer get the user's retained messages, unless you keep them.</p>
-      <Check label="Keep the retained messages" name="keep-retained" />
+      <p>Subscribers go on getting the user's retained messages, for as long as the user's ACLs allow them.</p>
+      <Check label="Keep the retained messages even without those ACLs" name="keep-retained" />
     </Change>
   );
 }

@@ -330,7 +330,7 @@ async fn large_frames_come_in_pieces() {
     let response = client.call(12, &fetch("t", 0)).await;
     assert_eq!(records(&response), [value]);
     let mut padding = BytesMut::new();
-    padding.put_bytes(b'z', 1_100_000);
+    padding.put_bytes(b'z', 2_400_000);
     let large = String::from_utf8(padding.to_vec()).expect("text");
     assert_eq!(client.produce(9, "t", batch(&[&large])).await.0, 10);
 }

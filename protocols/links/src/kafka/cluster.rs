@@ -296,7 +296,8 @@ async fn create(
         for result in connection.call(&request).await?.topics {
             if result.error_code != ResponseError::TopicAlreadyExists.code() {
                 let what = format!("failed to create remote topic {name}");
-                accepted(&what, result.error_code, result.error_message.as_ref())?;
+                accepted(&what, result.error_code, result.error_message.as_ref())
+                    .map_err(|failure| failure.confined_to(name))?;
             }
         }
     }
@@ -318,8 +319,10 @@ pub(super) fn topics_of(
             .iter()
             .find(|topic| topic.name == asked.name)
             .filter(|topic| !is_unknown(topic))
-            .ok_or_else(|| Failure::blocked(what.clone().then(" does not exist")))?;
-        accepted(&what, found.error_code, None)?;
+            .ok_or_else(|| {
+                Failure::blocked(what.clone().then(" does not exist")).confined_to(name)
+            })?;
+        accepted(&what, found.error_code, None).map_err(|failure| failure.confined_to(name))?;
 
         partitions += found.partitions.len();
         if partitions > PARTITIONS_MAX {

@@ -31,11 +31,12 @@ use uuid::Uuid;
 use self::{copier::Copier, lag::InboundLag, placement::place};
 use super::{
     RetryWindow, TRANSIT_LOOK, accepted,
-    cluster::{Cluster, Missing},
+    cluster::Cluster,
     connection::Connection,
     fingerprint::{self, NO_EPOCH, Verdict},
     local::LocalTopic,
-    local_name, remote_names,
+    local_name,
+    resting::{RestingTopics, rest_is_over},
     start::{EARLIEST, READ_COMMITTED, list_offsets},
     topic_name,
 };
@@ -82,19 +83,23 @@ pub(super) async fn run(
     let mut retry_window = RetryWindow::new(&link.remote.env);
     let mut known = Vec::new();
     let mut opened = Some(opened);
+    let mut resting = RestingTopics::new(link, &link.remote.spec.inbound);
     loop {
-        let Err(failure) = match Consumer::open(link, &mut known).await {
+        let Err(failure) = match Consumer::open(link, &mut resting, &mut known).await {
             Ok(consumer) => {
                 if let Some(opened) = opened.take() {
                     opened(Some(&consumer.cluster.control.address));
                     retry_window.note_success();
                 }
-                consumer.serve(&mut retry_window).await
+                consumer.serve(&resting, &mut retry_window).await
             }
             Err(failure) => Err(failure),
         };
         link.inbound_lag(None);
 
+        if resting.admit(&failure) {
+            continue;
+        }
         if !failure.is_blocked || link.remote.spec.out.is_empty() {
             retry_window.wait_to_retry(failure).await?;
             continue;
@@ -119,11 +124,13 @@ fn record_bytes(response: &FetchResponse) -> usize {
 }
 
 impl<'a> Consumer<'a> {
-    async fn open(link: &'a Running, known: &mut Vec<String>) -> Result<Self, Failure> {
-        let spec = &link.remote.spec;
-        let names = remote_names(spec, &spec.inbound);
-        let mut cluster =
-            Cluster::open(&link.remote, names.clone(), Missing::Create, known).await?;
+    async fn open(
+        link: &'a Running,
+        resting: &mut RestingTopics<'_>,
+        known: &mut Vec<String>,
+    ) -> Result<Self, Failure> {
+        let mut cluster = resting.open(known).await?;
+        let names: Vec<_> = cluster.topics.keys().cloned().collect();
         let mut consumer = Self {
             link,
             has_ids: cluster.settle_fetch_version(),
@@ -136,9 +143,11 @@ impl<'a> Consumer<'a> {
 
         let mut has_placed = false;
         for name in &names {
-            LocalTopic::open(link, &local_name(link, name)).await?;
-            has_placed |=
-                place(link, &mut consumer.cluster, name, &mut consumer.unverified).await?;
+            let confined = |failure: Failure| failure.confined_to(name);
+            let local = LocalTopic::open(link, &local_name(link, name)).await;
+            local.map_err(confined)?;
+            let placed = place(link, &mut consumer.cluster, name, &mut consumer.unverified).await;
+            has_placed |= placed.map_err(confined)?;
         }
 
         if has_placed {
@@ -147,7 +156,11 @@ impl<'a> Consumer<'a> {
         Ok(consumer)
     }
 
-    async fn serve(mut self, retry_window: &mut RetryWindow) -> Result<Infallible, Failure> {
+    async fn serve(
+        mut self,
+        resting: &RestingTopics<'_>,
+        retry_window: &mut RetryWindow,
+    ) -> Result<Infallible, Failure> {
         let mut unanswered: BTreeSet<i32> = self.cluster.leaders.keys().copied().collect();
         for leader in &unanswered {
             self.fetch(*leader, 0)?;
@@ -170,7 +183,10 @@ impl<'a> Consumer<'a> {
             }
             if unanswered.remove(&leader) && unanswered.is_empty() {
                 retry_window.note_success();
-                self.link.note_denial(None);
+                self.link.note_denial(resting.first_failure());
+            }
+            if resting.time_left() == Some(Duration::ZERO) {
+                return Err(rest_is_over());
             }
             self.fetch(leader, FETCH_WAIT_MS)?;
         }
@@ -271,7 +287,8 @@ impl<'a> Consumer<'a> {
                     _ => return Err(Failure::retry("malformed Fetch response")),
                 };
 
-                let position = self.take_partition(leader, name, data, before).await?;
+                let taken = self.take_partition(leader, name, data, before).await;
+                let position = taken.map_err(|failure| failure.confined_to(name))?;
                 has_advanced |= position.offset > before.offset;
                 self.link.set_remote_position(name, index, position);
             }

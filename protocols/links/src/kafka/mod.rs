@@ -16,6 +16,7 @@ mod inbound;
 mod local;
 mod outbound;
 mod queue;
+mod resting;
 mod sasl;
 mod start;
 
@@ -158,7 +159,7 @@ fn accepted(what: &dyn Display, code: i16, message: Option<&StrBytes>) -> Result
     })
 }
 
-// === impl Patience ===
+// === impl RetryWindow ===
 
 impl RetryWindow {
     /// The window stays closed until the link has worked, so that an unreachable remote shows at

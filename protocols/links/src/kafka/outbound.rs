@@ -21,14 +21,16 @@ use mainstem_record::{Codec, ProducerEpoch, ProducerId, partition_for_key};
 
 use super::{
     RetryWindow, TRANSIT_LOOK, accepted,
-    cluster::{Cluster, Missing},
+    cluster::Cluster,
     connection::{Connection, SILENCE_MAX},
     described, epochs, local_name,
     queue::{CODECS, IN_FLIGHT_MAX, PartitionQueue, record_of},
-    remote_names, topic_name,
+    resting::{RestingTopics, rest_is_over},
+    topic_name,
 };
 use crate::{
-    condition::Transit, failure::Failure, outbox::Outgoing, running::Running, spec::sets_aside,
+    condition::Transit, failure::Failure, metrics::Skip, outbox::Outgoing, running::Running,
+    spec::OnReject,
 };
 
 /// The bounds on a request's size before compression. Requests begin small and grow to the bytes
@@ -63,6 +65,7 @@ struct Producer<'a> {
     /// The index in `names` for each local topic.
     places: BTreeMap<String, usize>,
     queues: BTreeMap<RemotePartition, PartitionQueue>,
+    resting: RestingTopics<'a>,
 }
 
 /// A request in flight.
@@ -76,7 +79,7 @@ struct InFlightRequest {
 
 struct Session {
     cluster: Cluster,
-    /// The leaders of each topic of [`Producer::names`].
+    /// The leaders of each topic of [`Producer::names`]. A resting topic has none.
     leaders: Vec<Vec<i32>>,
     in_flight: BTreeMap<i32, VecDeque<InFlightRequest>>,
     request_bytes: usize,
@@ -100,11 +103,11 @@ pub(super) async fn run(
 ) -> Result<Infallible, Failure> {
     let remote = &link.remote;
     let mut known = Vec::new();
-    let names = remote_names(&remote.spec, &remote.spec.out);
-    let mut cluster = Cluster::open(remote, names.clone(), Missing::Create, &mut known).await?;
+    let mut resting = RestingTopics::new(link, &remote.spec.out);
+    let mut cluster = resting.open(&mut known).await?;
     let fresh = producer_id(&mut cluster).await?;
     let id = Box::pin(epochs::begin(link, cluster.source, fresh)).await?;
-    let mut producer = Producer::new(link, id, &cluster);
+    let mut producer = Producer::new(link, id, &cluster, resting);
     opened(Some(&cluster.control.address));
 
     let mut retry_window = RetryWindow::new(&remote.env);
@@ -121,12 +124,14 @@ pub(super) async fn run(
             return Err(failure);
         }
 
-        retry_window.wait_to_retry(failure).await?;
+        if !producer.resting.admit(&failure) {
+            retry_window.wait_to_retry(failure).await?;
+        }
         producer
             .queues
             .values_mut()
             .for_each(PartitionQueue::rewind);
-        next = Cluster::open(remote, names.clone(), Missing::Create, &mut known).await;
+        next = producer.resting.open(&mut known).await;
     }
 }
 
@@ -195,8 +200,13 @@ impl Session {
 // === impl Producer ===
 
 impl<'a> Producer<'a> {
-    fn new(link: &'a Running, id: (ProducerId, ProducerEpoch), cluster: &Cluster) -> Self {
-        let names: Vec<String> = cluster.topics.keys().cloned().collect();
+    fn new(
+        link: &'a Running,
+        id: (ProducerId, ProducerEpoch),
+        cluster: &Cluster,
+        resting: RestingTopics<'a>,
+    ) -> Self {
+        let names: Vec<String> = resting.all.iter().cloned().collect();
         let local = |name: &String| local_name(link, name);
         let mut versions = cluster
             .leaders
@@ -212,6 +222,7 @@ impl<'a> Producer<'a> {
             places: names.iter().map(local).zip(0..).collect(),
             names,
             queues: BTreeMap::new(),
+            resting,
         }
     }
 
@@ -220,17 +231,28 @@ impl<'a> Producer<'a> {
         cluster: Cluster,
         retry_window: &mut RetryWindow,
     ) -> Result<Infallible, Failure> {
+        let leaders_of = |name| Some(cluster.topics.get(name)?.leaders.clone());
         let mut session = Session {
-            leaders: cluster
-                .topics
-                .values()
-                .map(|topic| topic.leaders.clone())
+            leaders: self
+                .names
+                .iter()
+                .map(|name| leaders_of(name).unwrap_or_default())
                 .collect(),
             in_flight: BTreeMap::new(),
             cluster,
             request_bytes: REQUEST_BYTES_MIN,
             linger: None,
         };
+
+        let mut stranded = Vec::new();
+        for ((place, _), queue) in &mut self.queues {
+            if session.leaders[*place].is_empty() {
+                stranded.extend(queue.drain()?);
+                self.highest_epoch = self.highest_epoch.max(queue.epoch);
+            }
+        }
+        stranded.sort_unstable_by_key(|outgoing| outgoing.sequence);
+        self.enqueue(&session, stranded)?;
 
         loop {
             if retry_window.is_failing() && !self.queues.values().any(PartitionQueue::is_behind) {
@@ -255,8 +277,10 @@ impl<'a> Producer<'a> {
                     None => std::future::pending().await,
                 }
             };
+            let rest = self.resting.time_left();
             let event = tokio::select! {
                 biased;
+                () = async { env.sleep(rest.unwrap_or_default()).await }, if rest.is_some() => Err(rest_is_over()),
                 next = session.cluster.next::<ProduceRequest>() => {
                     next.map(|(leader, response)| Event::Response(leader, response))
                 }
@@ -298,14 +322,20 @@ impl<'a> Producer<'a> {
     }
 
     /// Assigns records to remote partitions. Records without a key stay in the order of the local
-    /// partition.
+    /// partition. The records of a resting topic are set aside.
     fn enqueue(&mut self, session: &Session, records: Vec<Arc<Outgoing>>) -> Result<(), Failure> {
+        let mut rejected = BTreeMap::<usize, Vec<u64>>::new();
         for outgoing in records {
             let source = &outgoing.source;
             let place = self.places.get(&*source.topic);
             let unnamed = || Failure::blocked(format!("the link does not name {}", source.topic));
             let place = *place.ok_or_else(unnamed)?;
             let count = session.leaders[place].len() as i32;
+            if count == 0 {
+                rejected.entry(place).or_default().push(outgoing.sequence);
+                continue;
+            }
+
             let partition = match &record_of(&outgoing).key {
                 Some(key) => partition_for_key(key, count).0,
                 None => source.partition.index.0 % count,
@@ -314,6 +344,14 @@ impl<'a> Producer<'a> {
             queue
                 .or_insert_with(|| PartitionQueue::new(self.id.0, self.id.1))
                 .push(outgoing);
+        }
+
+        for (place, sequences) in rejected {
+            let failure = self.resting.failure_of(&self.names[place]);
+            let reason = failure.map(|failure| failure.reason.to_string());
+            self.link
+                .outbox
+                .reject(&sequences, &reason.unwrap_or_default());
         }
         Ok(())
     }
@@ -477,7 +515,6 @@ impl<'a> Producer<'a> {
         };
 
         let outbox = &link.outbox;
-        let sets_aside = sets_aside(&link.remote.spec);
         let why = || format!("{name}: {}", described(result.error_code, message));
         let codec = queue.oldest().map_or(Codec::None, |batch| batch.codec);
         let mut rejected = Vec::new();
@@ -496,7 +533,7 @@ impl<'a> Producer<'a> {
                 }
                 queue.unseal()?;
             }
-            Some(TopicAuthorizationFailed) if sets_aside => {
+            Some(TopicAuthorizationFailed) if link.on_reject() != OnReject::Block => {
                 rejected.extend(
                     queue
                         .oldest()
@@ -505,15 +542,23 @@ impl<'a> Producer<'a> {
                 );
                 queue.unseal()?;
             }
-            Some(MessageTooLarge | RecordListTooLarge | InvalidRecord | InvalidTimestamp)
-                if sets_aside =>
-            {
-                rejected.extend(queue.rejected()?);
-            }
-            // A topic's config causes these errors, so the operator decides.
-            Some(MessageTooLarge | RecordListTooLarge | InvalidRecord | InvalidTimestamp) => {
-                if let Some(outgoing) = queue.rejected()? {
-                    return Err(Failure::blocked_at(&outgoing.source, why()));
+            Some(
+                code @ (MessageTooLarge | RecordListTooLarge | InvalidRecord | InvalidTimestamp),
+            ) => {
+                let flaw = match code {
+                    MessageTooLarge | RecordListTooLarge => Skip::TooLarge,
+                    _ => Skip::Invalid,
+                };
+                match (queue.rejected()?, link.on_reject()) {
+                    (None, _) => {}
+                    (Some(outgoing), OnReject::Block) => {
+                        return Err(Failure::blocked_at(&outgoing.source, why()));
+                    }
+                    (Some(outgoing), OnReject::SetAside) => rejected.push(outgoing),
+                    (Some(outgoing), OnReject::Continue) => {
+                        outbox.reject_unfit(outgoing.sequence, flaw, &why());
+                        queue.retain(|outgoing| outbox.is_pending(outgoing.sequence));
+                    }
                 }
             }
             Some(_) => accepted(&name, result.error_code, message)?,

@@ -208,6 +208,15 @@ impl PartitionQueue {
         Ok(())
     }
 
+    /// Takes all records out of the queue.
+    pub(super) fn drain(&mut self) -> Result<Vec<Arc<Outgoing>>, Failure> {
+        if !self.sealed.is_empty() {
+            self.unseal()?;
+        }
+        self.waiting_bytes = 0;
+        Ok(self.waiting.drain(..).collect())
+    }
+
     /// Drops the waiting records that are not to be sent any more.
     pub(super) fn retain(&mut self, is_wanted: impl Fn(&Outgoing) -> bool) {
         self.waiting.retain(|outgoing| is_wanted(outgoing));

@@ -4,15 +4,16 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use mainstem_broker::{Message, USER_PROPERTIES_MAX};
+use mainstem_broker::{Message, QoS, USER_PROPERTIES_MAX};
 use mainstem_broker_mapping::{
     resent::{RESENT_HEADER, RESENT_VALUE},
     sparkplug::HISTORICAL_HEADER,
     topic,
 };
 use mainstem_env::Timeline;
+use mainstem_log::QOS_0_HEADER;
 use mainstem_mqtt::{
-    codec::{PacketId, PropertyId, PropertyWriter, PublishOut},
+    codec::{self, PacketId, PropertyId, PropertyWriter, PublishOut},
     link::{self, Stamp, UNCERTAINTY_MS_MIN},
     properties_down,
 };
@@ -182,11 +183,17 @@ impl<'a> Encoder<'a> {
             .origin_ms
             .unwrap_or(message.timestamp_ms)
             .to_string();
+        // The remote stores the copy at the link's QoS, and may remove it as it would the original.
+        let adds_qos_0 = self.terms.is_mainstem
+            && message.qos == QoS::AtMostOnce
+            && self.terms.qos != codec::QoS::AtMostOnce
+            && lacks(QOS_0_HEADER);
         let own = [
             adds_resent.then_some((RESENT_HEADER, RESENT_VALUE)),
             adds_historical.then_some((HISTORICAL_HEADER, "true")),
             self.adds_mark.then_some((MARK_PROPERTY, mark.as_str())),
             adds_time.then_some((ORIGIN_TIME, origin_ms.as_str())),
+            adds_qos_0.then_some((QOS_0_HEADER, "true")),
         ];
         // The stamp needs a place too.
         let taken = user.len() + usize::from(self.terms.is_mainstem);

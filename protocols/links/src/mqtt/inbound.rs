@@ -30,6 +30,7 @@ use crate::{
     metrics::Skip,
     running::Running,
     set_aside::InboundWriter,
+    spec::OnReject,
 };
 
 /// The most messages that are read and not yet acknowledged.
@@ -338,6 +339,9 @@ async fn store_admitted(
 
         match (error, batch.first_mut()) {
             (Some(PublishError::Rejected(why)), Some(first)) => unfit::reject(link, first, why)?,
+            (Some(error), Some(first)) if error.is_no_space() && is_flood(link, first) => {
+                first.unfit = Some(Box::new(Unfit::Flood));
+            }
             (Some(error), _) if env.now() > progress_at + RETRY_FOR => {
                 let reason = format!("failed to store an inbound message: {error}");
                 return Err(Failure::retry(reason));
@@ -347,6 +351,17 @@ async fn store_admitted(
         }
     }
     Ok(())
+}
+
+/// Notes that the disk has no room for a message. Returns whether the message is to be set aside, so
+/// that the quiet topics go on.
+fn is_flood(link: &Running, arrival: &Arrival) -> bool {
+    let Content::Message(publish) = &arrival.content else {
+        return false;
+    };
+
+    let now_ms = link.remote.env.wall_ms();
+    link.topic_rates.note_no_space(&publish.topic, now_ms) && link.on_reject() == OnReject::Continue
 }
 
 /// Like [`append`], but sets aside the messages that are unfit or follow such a message. Stops
@@ -389,7 +404,9 @@ pub(super) async fn append(
         meter: None,
         must_keep_retain: true,
         empty_is_tombstone: false,
+        is_quiet: false,
     };
+    let now_ms = link.remote.env.wall_ms();
     let mut order = AppendOrder::default();
     let mut tickets = Vec::new();
     let mut failed = None;
@@ -406,6 +423,8 @@ pub(super) async fn append(
     for (index, publish) in publishes {
         let publisher = link.broker.mqtt().publisher();
         sender.empty_is_tombstone = batch[index].has_lost_retain;
+        let bytes = publish.topic.len() + publish.payload.len();
+        sender.is_quiet = link.topic_rates.charge(&publish.topic, bytes, now_ms);
         match publisher
             .append_guarded(guard, &mut order, sender, publish.clone())
             .await

@@ -11,11 +11,12 @@ use mainstem_mqtt::{
         ReasonCode, RetainHandling, TopicName, Utf8Str, Version, Will,
         client::{self, ServerPacket},
     },
-    link::{self, ClockReading},
+    link::{self, ClockReading, Restored},
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
+    attempts::Attempts,
     frames::{Frames, Incoming},
     subscriptions::{Requests, wanted},
 };
@@ -25,7 +26,7 @@ use crate::{
     loops::MARK_PROPERTY,
     remote::{Io, Remote},
     running::Running,
-    spec::{drops, is_two_way, sets_aside},
+    spec::{drops, is_two_way, may_set_aside},
 };
 
 pub(super) const KEEP_ALIVE_S: u16 = 30;
@@ -75,6 +76,8 @@ pub(super) struct Session {
     pub(super) clock: Option<ClockReading>,
     /// The number of a Mainstem remote's run.
     pub(super) run: Option<u64>,
+    /// The last restore of a Mainstem remote. `None` if the remote does not tell.
+    pub(super) restored: Option<Restored>,
     /// The time that the login took.
     pub(super) took: Duration,
     /// The index of the session's host in the URL.
@@ -84,6 +87,7 @@ pub(super) struct Session {
 /// Logs in for a running link, or for a connection test.
 pub(super) struct Login<'a> {
     remote: &'a Remote,
+    attempts: &'a Attempts,
     /// The running link. `None` for a connection test, which leaves no will.
     link: Option<&'a Running>,
     /// The largest inbound PUBLISH.
@@ -168,19 +172,25 @@ pub(super) fn explain(reason: ReasonCode, properties: &Properties) -> String {
     format!("{words} (0x{:02X}){own}", reason.0)
 }
 
-/// A connection, and the outcome of the CONNECT on that connection.
-type Greeted = (Box<dyn Io>, Frames, Result<ConnAck, Failure>);
+/// A connection on which a CONNECT was sent.
+struct Greeted {
+    stream: Box<dyn Io>,
+    frames: Frames,
+    connack: Result<ConnAck, Failure>,
+    began_at: Duration,
+}
 
 impl<'a> Login<'a> {
     pub(super) fn of_link(link: &'a Running) -> Self {
         // A message above the node's limit can be set aside only if it is read.
-        let publish_bytes_max = if sets_aside(&link.remote.spec) {
+        let publish_bytes_max = if may_set_aside(&link.remote.spec) {
             STORED_PACKET_BYTES_MAX
         } else {
             link.selection.node.config().mqtt.packet_bytes_max
         };
         Self {
             remote: &link.remote,
+            attempts: &link.attempts,
             link: Some(link),
             publish_bytes_max,
         }
@@ -204,12 +214,20 @@ impl<'a> Login<'a> {
         let spec = &self.remote.spec;
         let address = &self.remote.hosts[place];
         let is_v3_inbound = !version(spec).is_v5() && !spec.inbound.is_empty();
-        let began_at = self.remote.env.now();
+        let (env, client_id) = (&self.remote.env, &self.remote.client_id);
+
         let mut declaration = Declaration::of(spec);
+        if declaration == Declaration::Link
+            && self
+                .attempts
+                .rejects_properties(client_id, address, env.now())
+        {
+            declaration = Declaration::None;
+        }
         let mut greeted = self.greet(address, declaration).await?;
 
         let is_bridge = declaration == Declaration::Bridge;
-        let is_declaration_rejected = match &mut greeted.2 {
+        let is_declaration_rejected = match &mut greeted.connack {
             Ok(connack) => declaration.may_have_caused(connack.reason),
             // A close may be a fault of the line, and the session would then have no echoes to expect.
             Err(failure) if is_bridge && is_two_way(spec) => {
@@ -224,22 +242,34 @@ impl<'a> Login<'a> {
             greeted = self.greet(address, declaration).await?;
         }
 
-        let (stream, frames, connack) = greeted;
-        let connack = connack?;
+        let connack = greeted.connack?;
         let has_echoes = is_v3_inbound && declaration == Declaration::None && is_two_way(spec);
+        let terms = terms(spec, &connack, has_echoes)?;
+        if is_declaration_rejected && !is_bridge {
+            self.attempts
+                .note_rejected_properties(client_id, address, env.now());
+        }
+
         Ok(Session {
-            stream,
-            frames,
-            terms: terms(spec, &connack, has_echoes)?,
+            stream: greeted.stream,
+            frames: greeted.frames,
+            terms,
             clock: link::clock_of_handshake(&connack.properties),
             run: link::run_of_handshake(&connack.properties),
-            took: self.remote.env.now().saturating_sub(began_at),
+            restored: Restored::of_handshake(&connack.properties),
+            took: env.now().saturating_sub(greeted.began_at),
             place,
         })
     }
 
     async fn greet(&self, address: &str, declaration: Declaration) -> Result<Greeted, Failure> {
         let remote = self.remote;
+        let (env, client_id) = (&remote.env, &remote.client_id);
+        while let Err(wait) = self.attempts.begin(client_id, address, env.now()) {
+            env.sleep(wait).await;
+        }
+
+        let began_at = env.now();
         let connect = self.connect_packet(declaration, remote.password().await?)?;
         let mut stream = Box::pin(remote.connect(address)).await?;
         let mut frames = Frames::new(version(&remote.spec), self.publish_bytes_max);
@@ -247,7 +277,9 @@ impl<'a> Login<'a> {
             Box::pin(link.ownership.confirm()).await?;
         }
         let exchange = exchange(&mut stream, &mut frames, &connect);
-        let answered = remote.env.timeout(CONNACK_WAIT, exchange).await;
+        let answered = env.timeout(CONNACK_WAIT, exchange).await;
+        self.attempts.end(client_id, address, env.now());
+
         if let Some(link) = self.link
             && !matches!(answered, Ok(Ok(_)))
             && !version(&remote.spec).is_v5()
@@ -256,7 +288,12 @@ impl<'a> Login<'a> {
             link.note_unanswered_login(address);
         }
         let answered = answered.map_err(|_| Failure::retry("the remote did not answer CONNECT"))?;
-        Ok((stream, frames, answered.map_err(unanswered)))
+        Ok(Greeted {
+            stream,
+            frames,
+            connack: answered.map_err(unanswered),
+            began_at,
+        })
     }
 
     fn connect_packet(
@@ -266,11 +303,16 @@ impl<'a> Login<'a> {
     ) -> Result<BytesMut, Failure> {
         let spec = &self.remote.spec;
         let mut properties = PropertyWriter::new();
-        if spec.inbound.is_empty() {
-            properties.u32(PropertyId::SessionExpiryInterval, OUTBOUND_SESSION_S);
-        } else {
-            // The session queues the remote's messages for the link during an outage.
-            properties.u32(PropertyId::SessionExpiryInterval, u32::MAX);
+        if !spec.clean_session {
+            // With `--in`, the session queues the remote's messages for the link during an outage.
+            let expiry_s = if spec.inbound.is_empty() {
+                OUTBOUND_SESSION_S
+            } else {
+                u32::MAX
+            };
+            properties.u32(PropertyId::SessionExpiryInterval, expiry_s);
+        }
+        if !spec.inbound.is_empty() {
             properties.u16(
                 PropertyId::ReceiveMaximum,
                 spec.max_inflight.unwrap_or(INFLIGHT),
@@ -299,7 +341,7 @@ impl<'a> Login<'a> {
         let connect = Connect {
             version: version(spec),
             is_bridge: declaration == Declaration::Bridge,
-            clean_start: false,
+            clean_start: spec.clean_session,
             keep_alive_secs: spec.keep_alive.unwrap_or(KEEP_ALIVE_S),
             client_id: text(&self.remote.client_id)?,
             will: will.transpose()?,
@@ -417,11 +459,13 @@ async fn receive(stream: &mut Box<dyn Io>, frames: &mut Frames) -> Result<Incomi
 /// alone, since 3.1.1 would resend the retained messages.
 pub(crate) async fn probe(
     remote: &Remote,
+    attempts: &Attempts,
     known: &[String],
     on_new_session: impl FnOnce(),
 ) -> Result<(), Failure> {
     let login = Login {
         remote,
+        attempts,
         link: None,
         publish_bytes_max: READ_BYTES,
     };

@@ -13,9 +13,12 @@
 //!   report.rs         the link's own state, for a Mainstem remote
 //!   clocks.rs         the clocks of a Mainstem remote, and the times of its messages
 //!   response_topic.rs  the topic of a reply, on the other side
+//!   attempts.rs       the pace of logins, and the hosts that reject user properties
+//!   local_state.rs    `--local-state-topic`
 //! ```
 
 mod aliases;
+mod attempts;
 pub(crate) mod client;
 mod clocks;
 mod conflicts;
@@ -25,6 +28,7 @@ mod flights;
 mod frames;
 mod inbound;
 mod lanes;
+pub(crate) mod local_state;
 mod login;
 mod outbound;
 mod overwritten;
@@ -41,6 +45,13 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 pub use self::frames::fuzz;
+pub(crate) use self::{
+    attempts::Attempts,
+    conflicts::Conflicts,
+    login::probe,
+    overwritten::SiteValues,
+    unfit::{keep_newer_value, store_again},
+};
 use self::{
     clocks::ClockExchange,
     connection::Connection,
@@ -48,10 +59,7 @@ use self::{
     outbound::SendLimits,
     two_way::{Contests, Echoes},
 };
-pub(crate) use self::{
-    conflicts::Conflicts, login::probe, overwritten::SiteValues, unfit::store_again,
-};
-use crate::{failure::Failure, running::Running};
+use crate::{failure::Failure, restores, running::Running};
 
 /// The interval at which a link at a standby address tries the first address.
 const RETURN_EVERY: Duration = Duration::from_secs(10);
@@ -106,6 +114,9 @@ async fn serve(
     let clocks = session
         .clock
         .map(|clock| ClockExchange::new(link, address, clock, session.run, session.took));
+    if let Some(restored) = &session.restored {
+        Box::pin(restores::meet(link, address, restored)).await?;
+    }
     Box::pin(link.outbox.freshness.note_login(link.feeds.ends())).await;
 
     let (arrived, arrivals) = mpsc::channel(inbound::QUEUE_MAX);

@@ -15,7 +15,7 @@ use super::{
     login::{Terms, explain, lost, malformed},
     throttle::Sample,
     two_way::Contests,
-    window::{Pipelining, Window},
+    window::Window,
 };
 use crate::{
     condition::{TRANSIT_BYTES_MIN, Transit},
@@ -25,11 +25,14 @@ use crate::{
     refill::{NO_OFFSET, may_delete},
     remote::slow_line_time,
     running::Running,
-    spec::sets_aside,
+    spec::OnReject,
 };
 
 /// After this many closes at the same message, messages are sent singly.
 const CLOSES_MAX: u32 = 3;
+/// A remote of MQTT 3 gives no reason for a close. A message above this size, which is the limit of
+/// AWS IoT, then counts as too large. A smaller one counts as denied.
+const COMMON_BYTES_MAX: usize = 128 << 10;
 /// The bytes after which one call stops encoding messages.
 const WRITE_BYTES: usize = 1 << 20;
 
@@ -76,14 +79,13 @@ pub(super) struct Outbound<'a> {
     blocked: Option<Failure>,
 }
 
-/// Whether a reason code says that the remote finds a message too large or invalid.
-fn is_final(reason: ReasonCode) -> bool {
-    matches!(
-        reason,
-        ReasonCode::PACKET_TOO_LARGE
-            | ReasonCode::TOPIC_NAME_INVALID
-            | ReasonCode::PAYLOAD_FORMAT_INVALID
-    )
+/// Returns the flaw that a reason code finds in a message, if it is too large or invalid.
+fn flaw_of(reason: ReasonCode) -> Option<Skip> {
+    match reason {
+        ReasonCode::PACKET_TOO_LARGE => Some(Skip::TooLarge),
+        ReasonCode::TOPIC_NAME_INVALID | ReasonCode::PAYLOAD_FORMAT_INVALID => Some(Skip::Invalid),
+        _ => None,
+    }
 }
 
 fn is_throttling(reason: ReasonCode) -> bool {
@@ -117,21 +119,13 @@ impl<'a> Outbound<'a> {
             }
         }
 
-        // Nothing is rejected at QoS 0, and a Mainstem remote keeps the order after a rejection.
-        let is_safe = terms.qos == QoS::AtMostOnce || terms.is_mainstem;
-        let pipelining = if is_safe || link.remote.spec.max_inflight.is_some() {
-            Pipelining::Any
-        } else {
-            Pipelining::DistinctTopics
-        };
-
         Self {
             link,
             terms,
             closes: &mut limits.closes,
             contests,
             encoder: Encoder::new(link, terms),
-            window: Window::new(&mut limits.lanes, pipelining),
+            window: Window::new(&mut limits.lanes),
             flights: Flights::new(is_exact),
             releasing,
             awaits_state: false,
@@ -233,11 +227,13 @@ impl<'a> Outbound<'a> {
                     Ok(alias) => alias,
                     Err(Unsendable::TooLarge) => {
                         let limit = self.terms.peer.packet_bytes_max;
-                        self.reject_unsent(&record, &format!("takes at most {limit} bytes"));
+                        let how = format!("takes at most {limit} bytes");
+                        self.reject_unsent(&record, Skip::TooLarge, &how);
                         continue;
                     }
                     Err(Unsendable::Invalid) => {
-                        self.reject_unsent(&record, "would get an invalid topic name");
+                        let how = "would get an invalid topic name";
+                        self.reject_unsent(&record, Skip::Invalid, how);
                         continue;
                     }
                     Err(Unsendable::Skipped(why)) => {
@@ -343,12 +339,21 @@ impl<'a> Outbound<'a> {
         self.forget(record);
     }
 
-    /// Sets a message aside, with the later messages of the same topic. `how` completes the words
-    /// "the remote".
-    fn set_aside(&mut self, record: &Outgoing, how: &str) {
-        self.count_overtaking(record);
+    /// Sets a message aside, with the later messages of the same topic. By default, a message with a
+    /// `flaw` goes alone. `how` completes the words "the remote".
+    fn set_aside(&mut self, record: &Outgoing, flaw: Option<Skip>, how: &str) {
         let outbox = &self.link.outbox;
-        outbox.reject(&[record.sequence], &format!("the remote {how}"));
+        let reason = format!("the remote {how}");
+        match flaw {
+            Some(flaw) if self.link.on_reject() == OnReject::Continue => {
+                outbox.reject_unfit(record.sequence, flaw, &reason);
+            }
+            _ => {
+                self.count_overtaking(record);
+                outbox.reject(&[record.sequence], &reason);
+            }
+        }
+
         for later in self.window.from(record).iter().rev() {
             if !outbox.is_pending(later.sequence) {
                 self.forget(later);
@@ -357,11 +362,11 @@ impl<'a> Outbound<'a> {
     }
 
     /// Sets aside a message that cannot be encoded for the remote, or blocks the link at it.
-    fn reject_unsent(&mut self, record: &Outgoing, how: &str) {
-        if sets_aside(&self.link.remote.spec) {
-            self.set_aside(record, how);
-        } else {
+    fn reject_unsent(&mut self, record: &Outgoing, flaw: Skip, how: &str) {
+        if self.link.on_reject() == OnReject::Block {
             self.blocked = Some(rejected(record, how));
+        } else {
+            self.set_aside(record, Some(flaw), how);
         }
     }
 
@@ -377,8 +382,8 @@ impl<'a> Outbound<'a> {
     fn repeat(&mut self, record: &Outgoing, sample: Sample, how: &str) {
         self.count_overtaking(record);
         let is_rejected = self.window.go_back(record, sample, self.now());
-        if is_rejected && sets_aside(&self.link.remote.spec) {
-            self.set_aside(record, how);
+        if is_rejected && self.link.on_reject() != OnReject::Block {
+            self.set_aside(record, None, how);
         } else {
             self.link.note_delay(record.sequence, rejected(record, how));
         }
@@ -427,8 +432,11 @@ impl<'a> Outbound<'a> {
         let how = format!("rejected it: {}", explain(ack.reason, &ack.properties));
         if is_throttling(ack.cause()) {
             self.repeat(&record, flight.sample, &how);
-        } else if sets_aside(&self.link.remote.spec) {
-            self.set_aside(&record, &how);
+        } else if self.link.on_reject() != OnReject::Block {
+            self.set_aside(&record, flaw_of(ack.cause()), &how);
+            if self.terms.is_mainstem {
+                self.window.resend_after(&record);
+            }
         } else {
             // The message is retried alone, so that later messages are not resent with each retry.
             self.closes.single_until = self.closes.single_until.max(record.sequence + 1);
@@ -511,6 +519,19 @@ impl<'a> Outbound<'a> {
             return failure;
         }
 
+        // A topic that is tried every minute must not cost several connections each time.
+        let how = format!("does not take it: {}", failure.reason);
+        let retried: Vec<_> = self
+            .in_flight()
+            .filter(|record| record.set_aside_as.is_some())
+            .collect();
+        if !retried.is_empty() && self.link.on_reject() == OnReject::Continue {
+            for record in retried {
+                self.set_aside(&record, reason.and_then(flaw_of), &how);
+            }
+            return failure;
+        }
+
         let first = self.in_flight().min_by_key(|record| record.sequence);
         let last = self.in_flight().map(|record| record.sequence).max();
         let Some((first, last)) = first.zip(last) else {
@@ -526,20 +547,22 @@ impl<'a> Outbound<'a> {
         self.closes.suspect = (first.sequence, closes);
 
         if !self.is_single() {
-            let names_message = |code| code == ReasonCode::NOT_AUTHORIZED || is_final(code);
+            let names_message =
+                |code| code == ReasonCode::NOT_AUTHORIZED || flaw_of(code).is_some();
             if closes >= CLOSES_MAX || reason.is_some_and(names_message) {
                 self.closes.single_until = last + 1;
             }
             return failure;
         }
 
-        let how = format!("does not take it: {}", failure.reason);
-        if !sets_aside(&self.link.remote.spec) {
+        if self.link.on_reject() == OnReject::Block {
             return rejected(&first, &how);
         }
         // A single close without a reason may have been a fault of the line.
-        if closes > 1 || reason.is_some_and(is_final) {
-            self.set_aside(&first, &how);
+        let flaw = reason.and_then(flaw_of);
+        if closes > 1 || flaw.is_some() {
+            let is_large = reason.is_none() && first.body.content_bytes() > COMMON_BYTES_MAX;
+            self.set_aside(&first, flaw.or(is_large.then_some(Skip::TooLarge)), &how);
         }
         failure
     }

@@ -15,7 +15,7 @@ use mainstem_admin_types::{
 };
 use mainstem_mqtt::codec::{Peer, PublishOut, QoS};
 
-use crate::running::Running;
+use crate::{restores, running::Running};
 
 /// The interval at which the link looks for a change of its state, which it reports at once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -116,6 +116,8 @@ fn report_of(link: &Running) -> SiteReport {
         last_error: status.last_error.map(shortened),
         set_aside_topics,
         faults: faults.into_iter().take(ITEMS_MAX).map(shortened).collect(),
+        is_resending: link.feeds.is_resending(&link.outbox.sent()),
+        bookmark: restores::bookmark(link),
     }
 }
 
@@ -158,8 +160,8 @@ fn encode_within(mut report: SiteReport, bytes_max: usize) -> Option<Bytes> {
 
         if report.faults.len() > report.set_aside_topics.len() {
             report.faults.pop();
-        } else if report.set_aside_topics.pop().is_none() {
-            report.last_error.take()?;
+        } else if report.set_aside_topics.pop().is_none() && report.last_error.take().is_none() {
+            report.bookmark.take()?;
         }
     }
 }
@@ -190,6 +192,8 @@ mod tests {
             last_error: Some(text.clone()),
             set_aside_topics: vec![held; ITEMS_MAX],
             faults: vec![text; ITEMS_MAX],
+            is_resending: false,
+            bookmark: Some("7,a:1".to_owned()),
         };
 
         for (bytes_max, has_error) in [(SITE_REPORT_BYTES_MAX, true), (300, false)] {

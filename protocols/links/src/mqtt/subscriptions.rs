@@ -153,7 +153,8 @@ impl<'a> Subscriptions<'a> {
         let wanted = wanted(&link.remote.spec);
         let mut known = link.subscribed();
         let had_session = known.values().any(|qos| *qos != QOS_UNKNOWN);
-        if !terms.session_present && had_session && !wanted.is_empty() {
+        let expects_session = had_session && !link.remote.spec.clean_session;
+        if !terms.session_present && expects_session && !wanted.is_empty() {
             link.counters.lost_sessions.inc();
             tracing::warn!(
                 link = %link.name,

@@ -1,11 +1,12 @@
-//! Handles the inbound messages that are too large or invalid for this cluster.
+//! Handles the inbound messages that this cluster rejects.
 //!
 //! Such a message is set aside, or else blocks the link: the link closes the connection without an
-//! acknowledgement, so the remote's session keeps the message. Only a QoS 0 message is skipped
-//! instead, because the remote would not resend it.
+//! acknowledgement, so the remote's session keeps the message. A QoS 0 message is skipped instead,
+//! because the remote would not resend it. By default, so is a message that is too large or invalid.
 
 use mainstem_broker::{Publish, PublishError, QoS, Rejection};
 use mainstem_mqtt::codec;
+use mainstem_record::{PartitionId, PartitionIndex};
 
 use super::{
     conflicts,
@@ -18,8 +19,11 @@ use crate::{
     metrics::Skip,
     outbox::FOLLOWS_REJECTED,
     running::Running,
-    set_aside::{Inbound, InboundBody, InboundMessage, InboundWriter, NotSetAside, StoredAgain},
-    spec::sets_aside,
+    set_aside::{
+        Inbound, InboundBody, InboundMessage, InboundWriter, NotSetAside, RejectedAgain,
+        StoredAgain,
+    },
+    spec::OnReject,
 };
 
 /// The reason for which this cluster does not take a message.
@@ -30,6 +34,8 @@ pub(super) enum Unfit {
     /// The local topic is invalid or reserved.
     TopicName,
     Rejected(Rejection),
+    /// The message is a part of a flood, for which the disk has no room.
+    Flood,
 }
 
 impl Unfit {
@@ -46,22 +52,34 @@ impl Unfit {
             Self::Undecoded(Flaw::Malformed { error, .. }) => error.to_string(),
             Self::TopicName => "the topic name is invalid or reserved".to_owned(),
             Self::Rejected(rejection) => rejection.to_string(),
+            Self::Flood => "the disk is nearly full, and its topic is too fast".to_owned(),
         };
         format!("this cluster rejected it: {cause}")
     }
 
-    fn is_invalid(&self) -> bool {
-        !matches!(
-            self,
+    /// Returns `None` if the message itself is sound, and so may pass later.
+    fn flaw(&self) -> Option<Skip> {
+        match self {
             Self::Undecoded(Flaw::TooLarge { .. })
-                | Self::Packet(_)
-                | Self::Rejected(Rejection::TooLarge)
-        )
+            | Self::Packet(_)
+            | Self::Rejected(Rejection::TooLarge) => Some(Skip::TooLarge),
+            Self::Rejected(Rejection::NotAuthorized | Rejection::Quota) | Self::Flood => None,
+            Self::Undecoded(Flaw::Malformed { .. }) | Self::TopicName | Self::Rejected(_) => {
+                Some(Skip::Invalid)
+            }
+        }
+    }
+
+    fn again(&self) -> RejectedAgain {
+        RejectedAgain {
+            reason: self.reason(),
+            flaw: self.flaw(),
+        }
     }
 }
 
-/// Records that the broker has rejected a message. A denial by the ACLs blocks the link under
-/// either `--on-reject`.
+/// Records that the broker has rejected a message. A denial by the ACLs blocks a link that has
+/// `--on-reject`.
 pub(super) fn reject(
     link: &Running,
     arrival: &mut Arrival,
@@ -70,7 +88,8 @@ pub(super) fn reject(
     let Content::Message(Publish { topic, qos, .. }) = &arrival.content else {
         return Ok(());
     };
-    if rejection != Rejection::NotAuthorized {
+    let waits_for_right = *qos != QoS::AtMostOnce && link.on_reject() == OnReject::Continue;
+    if rejection != Rejection::NotAuthorized || waits_for_right {
         arrival.unfit = Some(Box::new(Unfit::Rejected(rejection)));
         return Ok(());
     }
@@ -89,8 +108,8 @@ pub(super) fn reject(
     Ok(())
 }
 
-/// Hands a message to `set_aside` if the message is unfit, or follows a set-aside message of its
-/// topic. The error is the reason for which the message can be neither stored nor set aside.
+/// Hands a message to `set_aside` if the message is rejected, or follows a held message of its topic.
+/// The error is the reason for which the message can be neither stored nor set aside.
 pub(super) fn divert(
     link: &Running,
     set_aside: &mut InboundWriter<'_>,
@@ -109,11 +128,20 @@ pub(super) fn divert(
         None if set_aside.holds(&publish.topic) => FOLLOWS_REJECTED.to_owned(),
         None => return Ok(()),
     };
+    let on_reject = link.on_reject();
+    let flaw = arrival.unfit.as_deref().and_then(Unfit::flaw);
+    let is_unfit = flaw.is_some() && on_reject == OnReject::Continue;
+    if is_unfit && publish.qos == QoS::AtMostOnce {
+        return Err(reason);
+    }
+
     let body = match arrival.unfit.as_deref() {
-        Some(Unfit::Undecoded(Flaw::TooLarge { .. })) if sets_aside(&link.remote.spec) => {
+        Some(Unfit::Undecoded(Flaw::TooLarge { .. })) if on_reject == OnReject::Block => {
+            return Err(reason);
+        }
+        Some(Unfit::Undecoded(Flaw::TooLarge { .. })) => {
             return Err(NotSetAside::TooLarge.explain(&reason));
         }
-        Some(Unfit::Undecoded(Flaw::TooLarge { .. })) => return Err(reason),
         Some(Unfit::Undecoded(Flaw::Malformed { body, .. })) => {
             InboundBody::Malformed(body.clone())
         }
@@ -128,25 +156,29 @@ pub(super) fn divert(
         }),
     };
 
-    let order_key = publish.topic.clone();
+    let inbound = Inbound {
+        order_key: publish.topic.clone(),
+        body,
+        is_unfit,
+    };
     set_aside
-        .push(link, Inbound { order_key, body }, &reason)
+        .push(link, inbound, &reason)
         .map_err(|obstacle| obstacle.explain(&reason))?;
     arrival.is_set_aside = true;
     Ok(())
 }
 
-/// Blocks the link at a message. Marks the message as skipped instead if it has QoS 0, or if an
-/// operator has skipped it.
+/// Blocks the link at a message. Marks the message as skipped instead if it has QoS 0, if an operator
+/// has skipped it, or by default if it is too large or invalid.
 pub(super) fn block(link: &Running, arrival: &mut Arrival, reason: &str) -> Result<(), Failure> {
     let Content::Message(Publish { topic, qos, .. }) = &arrival.content else {
         return Ok(());
     };
 
     let name = name_of(topic);
-    let why = match (qos, &arrival.unfit) {
-        (QoS::AtMostOnce, Some(unfit)) if unfit.is_invalid() => Skip::Invalid,
-        (QoS::AtMostOnce, _) => Skip::TooLarge,
+    let why = match (qos, arrival.unfit.as_deref().and_then(Unfit::flaw)) {
+        (QoS::AtMostOnce, flaw) => flaw.unwrap_or(Skip::TooLarge),
+        (_, Some(flaw)) if link.on_reject() == OnReject::Continue => flaw,
         _ if link.take_skip(&name) => Skip::Operator,
         _ => {
             let reason = plain!("{name} is blocked; ").then(reason.to_string());
@@ -155,6 +187,51 @@ pub(super) fn block(link: &Running, arrival: &mut Arrival, reason: &str) -> Resu
     };
     arrival.content = Content::Skipped(why, topic.clone());
     Ok(())
+}
+
+/// Marks an unfit message as resent before its retry, unless it is retained and its topic has got no
+/// later value. `is_last` is true if no later message of the topic is unfit.
+pub(crate) async fn keep_newer_value(
+    link: &Running,
+    message: &mut InboundMessage,
+    is_last: bool,
+) -> Result<(), Failure> {
+    let publish = &mut message.publish;
+    let is_newest = publish.retain
+        && is_last
+        && !has_value_since(link, &publish.topic, message.arrived_ms).await?;
+    if !is_newest {
+        publish.retain = false;
+        publish.properties.mark_resent();
+    }
+    Ok(())
+}
+
+/// Whether the retained message of a local topic was stored at `since_ms` or later, or has recently
+/// been deleted.
+async fn has_value_since(link: &Running, topic: &str, since_ms: i64) -> Result<bool, Failure> {
+    let mqtt = link.broker.mqtt();
+    let view = mqtt.link_view(link.caller.clone(), vec![topic.into()]);
+    let Some(stored_in) = view.kafka_topic_of(&link.broker.image(), topic) else {
+        return Ok(false);
+    };
+
+    let partitions = (0..)
+        .take(stored_in.partitions.len())
+        .map(|index| PartitionId {
+            topic: stored_in.id,
+            index: PartitionIndex(index),
+        })
+        .collect();
+    if !view.knows_retained(partitions).await {
+        return Err(Failure::retry("the retained messages are not known yet"));
+    }
+
+    let latest = view.latest_retained(topic).await;
+    let latest = latest.map_err(|error| Failure::retry(error.to_string()))?;
+    Ok(latest.is_some_and(|(value, _)| {
+        value.message.payload.is_empty() || value.message.timestamp_ms >= since_ms
+    }))
 }
 
 /// Stores set-aside messages in order, until this cluster rejects one.
@@ -169,8 +246,8 @@ pub(crate) async fn store_again(
     for body in bodies {
         match arrive_again(link, &contests, body) {
             Ok(arrival) => arrivals.push(arrival),
-            Err(reason) => {
-                rejection = Some(reason);
+            Err(again) => {
+                rejection = Some(again);
                 break;
             }
         }
@@ -190,7 +267,10 @@ pub(crate) async fn store_again(
 
     let rejection = match error {
         None => rejection,
-        Some(PublishError::Rejected(why)) => Some(Unfit::Rejected(why).reason()),
+        Some(PublishError::Rejected(why)) => Some(Unfit::Rejected(why).again()),
+        Some(error) if error.is_no_space() && link.on_reject() == OnReject::Continue => {
+            Some(Unfit::Flood.again())
+        }
         Some(error) if count == 0 => return Err(failed(error)),
         Some(_) => None,
     };
@@ -203,9 +283,12 @@ fn arrive_again(
     link: &Running,
     contests: &Contests,
     body: &InboundBody,
-) -> Result<Arrival, String> {
+) -> Result<Arrival, RejectedAgain> {
     let InboundBody::Message(message) = body else {
-        return Err("it is not a valid MQTT message".to_owned());
+        return Err(RejectedAgain {
+            reason: "it is not a valid MQTT message".to_owned(),
+            flaw: Some(Skip::Invalid),
+        });
     };
     let arrival_of = |content| Arrival::new(codec::QoS::AtLeastOnce, None, content, 0);
 
@@ -219,7 +302,7 @@ fn arrive_again(
         }
     }
     if let Some(unfit) = Unfit::of_size(link, message.packet_bytes) {
-        return Err(unfit.reason());
+        return Err(unfit.again());
     }
 
     let selection = &link.selection;

@@ -23,7 +23,7 @@ use self::{
     queue::{Gate, Outcome, Queue},
 };
 pub(crate) use self::{
-    queue::{FOLLOWS_REJECTED, Item, Progress, Retry},
+    queue::{Cause, FOLLOWS_REJECTED, Item, Progress, Retry},
     record::{Body, Outgoing, Record, Source, record_order_key},
 };
 use crate::{
@@ -292,7 +292,11 @@ impl Outbox {
     pub(crate) fn add_unsent(&self, backlogs: &mut BTreeMap<TopicId, Backlog>) {
         for entry in &self.queue.lock().entries {
             let (source, count) = match &entry.outcome {
-                Outcome::Pending(record) if record.set_aside_as.is_some() => continue,
+                Outcome::Pending(record) | Outcome::Parked(record, _)
+                    if record.set_aside_as.is_some() =>
+                {
+                    continue;
+                }
                 Outcome::Pending(record) | Outcome::Parked(record, _) => (&record.source, 1),
                 Outcome::Skipped(source, _, count) => (source, *count),
                 Outcome::Sent | Outcome::Nothing => continue,
@@ -331,27 +335,42 @@ impl Outbox {
         self.emptied.notify_one();
     }
 
-    /// Returns the first parked records, each with a reason, up to about [`TAKE_BYTES`].
-    pub(crate) fn parked(&self) -> Vec<(Arc<Outgoing>, Arc<str>)> {
+    /// Parks a record that the remote finds too large or invalid. The later records of its order key
+    /// go on.
+    pub(crate) fn reject_unfit(&self, sequence: u64, flaw: Skip, reason: &str) {
+        self.change(|queue| queue.reject_unfit(sequence, flaw, reason));
+        self.emptied.notify_one();
+    }
+
+    /// Returns the first parked records up to about [`TAKE_BYTES`], of all or only of the unfit ones.
+    pub(crate) fn parked(&self, only_unfit: bool) -> Vec<(Arc<Outgoing>, Cause)> {
         let queue = self.queue.lock();
         let mut bytes = 0;
-        let parked = queue.parked.iter().map_while(|sequence| {
-            let Outcome::Parked(record, reason) = queue.outcome_at(*sequence)? else {
-                return None;
-            };
-            let is_first = bytes == 0;
-            bytes += record.body.queued_bytes() + reason.len();
-            (is_first || bytes <= TAKE_BYTES).then(|| (record.clone(), reason.clone()))
-        });
-        parked.collect()
+        let mut parked = Vec::new();
+        for sequence in &queue.parked {
+            if let Some(Outcome::Parked(record, cause)) = queue.outcome_at(*sequence)
+                && (cause.flaw.is_some() || !only_unfit)
+            {
+                bytes += record.body.queued_bytes() + cause.reason.len();
+                if bytes > TAKE_BYTES && !parked.is_empty() {
+                    break;
+                }
+                parked.push((record.clone(), cause.clone()));
+            }
+        }
+        parked
     }
 
     /// Lets the position pass parked records that are now set aside durably.
-    pub(crate) fn pass_parked<'a>(&self, records: impl Iterator<Item = &'a Outgoing>) {
+    pub(crate) fn pass_parked<'a>(&self, records: impl Iterator<Item = &'a Arc<Outgoing>>) {
         self.change(|queue| {
             for record in records {
-                if queue.parked.contains(&record.sequence) {
-                    queue.replace(record, Outcome::Nothing);
+                if !queue.parked.contains(&record.sequence) {
+                    continue;
+                }
+                queue.replace(record, Outcome::Nothing);
+                if record.set_aside_as.is_some() {
+                    queue.retries.push((record.clone(), Retry::Ended));
                 }
             }
         });
@@ -381,14 +400,36 @@ impl Outbox {
         kept
     }
 
+    /// Begins to watch MQTT topics for new records, until [`Outbox::push_retried`].
+    pub(crate) fn watch(&self, topics: BTreeSet<String>) {
+        self.queue.lock().unchanged = topics;
+    }
+
     /// Adds set-aside records for another try. `ending` holds the order keys whose last set-aside
     /// record is among `records`.
-    pub(crate) fn push_retried(&self, records: Vec<Outgoing>, ending: BTreeSet<String>) {
+    ///
+    /// An unfit record is marked as resent, unless its number is in `present_values` and its
+    /// [watched](Outbox::watch) topic has had no new record.
+    pub(crate) fn push_retried(
+        &self,
+        records: Vec<Outgoing>,
+        present_values: &BTreeSet<u64>,
+        ending: BTreeSet<String>,
+    ) {
         let until = self.selection.node.env().now() + GATE_WAIT;
         self.change(|queue| {
-            for record in records {
+            let unchanged = std::mem::take(&mut queue.unchanged);
+            for mut record in records {
+                let is_present = record
+                    .set_aside_as
+                    .is_some_and(|number| present_values.contains(&number))
+                    && unchanged.contains(&*record.order_key());
+                if record.is_unfit && !is_present {
+                    record.mark_resent();
+                }
                 queue.push(Item::Retried(record));
             }
+
             let from = queue.end;
             queue.gate = Gate {
                 keys: ending,

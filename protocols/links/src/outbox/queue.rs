@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker::Message;
+use mainstem_broker::{Message, QoS};
 use mainstem_record::{Offset, PartitionId};
 
 use super::record::{Body, Outgoing, Source};
@@ -70,10 +70,18 @@ pub(crate) enum Retry {
     Withdrawn,
 }
 
+/// The cause for which a record is to be set aside.
+#[derive(Clone)]
+pub(crate) struct Cause {
+    pub(crate) reason: Arc<str>,
+    /// `None` unless the record is unfit. It is then skipped for this flaw if there is no room.
+    pub(crate) flaw: Option<Skip>,
+}
+
 pub(super) enum Outcome {
     Pending(Arc<Outgoing>),
-    /// The record is to be set aside for this reason, and is not stored durably yet.
-    Parked(Arc<Outgoing>, Arc<str>),
+    /// The record is to be set aside, and is not stored durably yet.
+    Parked(Arc<Outgoing>, Cause),
     Sent,
     Skipped(Source, Skip, u64),
     Nothing,
@@ -115,6 +123,8 @@ pub(super) struct Queue {
     /// too.
     pub(super) held: BTreeSet<String>,
     pub(super) gate: Gate,
+    /// The MQTT topics that have had no new record since [`super::Outbox::watch`].
+    pub(super) unchanged: BTreeSet<String>,
     /// The outcomes of retried records, and of parked records that an operator has skipped.
     pub(super) retries: Vec<(Arc<Outgoing>, Retry)>,
 }
@@ -146,6 +156,7 @@ impl Queue {
             timestamp_ms,
             body,
             set_aside_as: None,
+            is_unfit: false,
         };
 
         let (progress, record) = match item {
@@ -182,6 +193,9 @@ impl Queue {
             }
         };
 
+        if !self.unchanged.is_empty() && record.set_aside_as.is_none() {
+            self.unchanged.remove(&*record.order_key());
+        }
         self.open += 1;
         self.open_bytes += record.body.queued_bytes();
         self.untaken_bytes += record.body.queued_bytes();
@@ -267,9 +281,32 @@ impl Queue {
             let retry = reason.map_or(Retry::Withdrawn, Retry::Rejected);
             return self.retries.push((record, retry));
         }
-        let follows = || FOLLOWS_REJECTED.into();
-        let parked = Outcome::Parked(record.clone(), reason.unwrap_or_else(follows));
-        self.replace(&record, parked);
+        let cause = Cause {
+            reason: reason.unwrap_or_else(|| FOLLOWS_REJECTED.into()),
+            flaw: None,
+        };
+        self.replace(&record, Outcome::Parked(record.clone(), cause));
+    }
+
+    /// Parks a record that is too large or invalid, without the later records of its order key. A
+    /// message of QoS 0 is skipped instead.
+    pub(super) fn reject_unfit(&mut self, sequence: u64, flaw: Skip, reason: &str) {
+        let Some(record) = self.pending_at(sequence).cloned() else {
+            return;
+        };
+        if record.is_unfit {
+            return self.park(record, Some(reason.into()));
+        }
+        if matches!(&record.body, Body::Message(message) if message.qos == QoS::AtMostOnce) {
+            return self.settle(sequence, Some(flaw));
+        }
+
+        // A record of a held order key is stored anew too, so that it no longer holds the others.
+        let cause = Cause {
+            reason: reason.into(),
+            flaw: Some(flaw),
+        };
+        self.replace(&record, Outcome::Parked(record.clone(), cause));
     }
 
     /// The pending records of some order keys, from the sequence `from` on.
@@ -295,7 +332,9 @@ impl Queue {
         let mut keys = BTreeSet::new();
         for sequence in sequences {
             if let Some(rejected) = self.pending_at(*sequence).cloned() {
-                keys.insert(rejected.order_key().into_owned());
+                if !rejected.is_unfit {
+                    keys.insert(rejected.order_key().into_owned());
+                }
                 self.park(rejected, Some(reason.clone()));
             }
         }

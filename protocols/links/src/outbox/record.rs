@@ -4,6 +4,7 @@ use std::{borrow::Cow, fmt, sync::Arc};
 
 use bytes::Bytes;
 use mainstem_broker::Message;
+use mainstem_broker_mapping::resent::{RESENT_HEADER, RESENT_VALUE};
 use mainstem_record::{EncodedRecord, Offset, PartitionId};
 
 /// The memory that a record takes besides the content.
@@ -47,6 +48,8 @@ pub(crate) struct Outgoing {
     /// The record's number among the set-aside messages. `None` unless `link retry` has enqueued
     /// the record.
     pub(crate) set_aside_as: Option<u64>,
+    /// Whether the record was set aside alone, as too large or invalid.
+    pub(crate) is_unfit: bool,
 }
 
 /// Returns the order key of a Kafka record, in either direction.
@@ -111,6 +114,26 @@ impl Outgoing {
         match &self.body {
             Body::Message(message) => Cow::Borrowed(&message.topic),
             Body::Record(record) => record_order_key(&self.source.topic, record.key.as_deref()),
+        }
+    }
+
+    /// Makes the record replace no retained or last value at the remote.
+    pub(crate) fn mark_resent(&mut self) {
+        match &mut self.body {
+            Body::Message(message) => {
+                let mut resent = Message::new(
+                    message.topic.clone(),
+                    message.payload.clone(),
+                    (message.qos, false),
+                    message.properties.clone(),
+                    message.timestamp_ms,
+                );
+                resent.mark_resent();
+                *message = Arc::new(resent);
+            }
+            Body::Record(Record { encoded, .. }) => {
+                *encoded = encoded.with_header(RESENT_HEADER.as_bytes(), RESENT_VALUE.as_bytes());
+            }
         }
     }
 

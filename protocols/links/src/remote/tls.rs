@@ -67,15 +67,19 @@ impl TlsClient {
         client.map(Self::Openssl).map_err(Failure::blocked_by)
     }
 
+    /// Verifies the remote's certificate for `server_name`, or else for the host of `address`.
     pub(super) async fn handshake(
         &self,
         address: &str,
+        server_name: Option<&str>,
         stream: Box<dyn Stream>,
     ) -> Result<Box<dyn Io>, Failure> {
         let host = address
             .rsplit_once(':')
             .map_or(address, |(host, _)| host)
             .trim_matches(['[', ']']);
+        let host = server_name.unwrap_or(host);
+
         let error = match self {
             Self::Openssl(client) => match client.connect(host, stream).await {
                 Ok(stream) => return Ok(Box::new(stream)),
@@ -98,7 +102,8 @@ impl TlsClient {
             return Err(Failure::retry(text));
         };
         let mut text = format!(
-            "the certificate of {address} is not trusted: {why}; check --ca and the host's name"
+            "the certificate of {address} is not trusted: {why}; check --ca, and the host's name or \
+             --tls-server-name"
         );
         if matches!(self, Self::Rustls(_)) && *why != CertificateError::UnknownIssuer {
             text = format!("{text}; {TRY_OPENSSL}");

@@ -1,9 +1,8 @@
-//! The inbound messages that this cluster has rejected, with `--on-reject set-aside`.
+//! The inbound messages that this cluster has rejected, unless the link blocks at them.
 //!
-//! A message that is too large or invalid here must not hold up the other topics, and the remote
-//! forgets it once the link has moved on. So the transport writes it to `__link_set_aside` first,
-//! and likewise the later messages of its order key. `link retry` offers them to the local topics
-//! again.
+//! A rejected message must not hold up the other topics, and the remote forgets it once the link has
+//! moved on. So the transport writes it to `__link_set_aside` first, and likewise the later messages
+//! of its order key, unless it is unfit. A retry offers them to the local topics again.
 //!
 //! The transport and a retry exclude each other. A retry therefore empties an order key before the
 //! next live message of that key is looked at, and no live message overtakes a set-aside one.
@@ -20,7 +19,7 @@ use tokio::sync::{MutexGuard, Notify};
 
 use super::{
     RETRY_PAUSE, VALUE_BYTES_MAX,
-    inbound_records::{self, Inbound},
+    inbound_records::{self, Inbound, InboundBody},
     index::{Index, OVERHEAD_BYTES, Stored},
     records::{FIRST_INBOUND_NUMBER, Key},
     store::Store,
@@ -33,7 +32,7 @@ use crate::{
     outbox::FOLLOWS_REJECTED,
     ownership::Ownership,
     running::Running,
-    spec::{self, Kind},
+    spec::{self, Kind, OnReject},
 };
 
 /// The bytes of one append. A single message may exceed the bound.
@@ -59,15 +58,18 @@ pub(crate) struct InboundWriter<'a> {
     is_index_current: MutexGuard<'a, bool>,
     /// The messages that the next [`InboundWriter::flush`] writes.
     pending: Vec<PendingMessage>,
+    /// The order keys of the pending messages that are not unfit.
     pending_keys: BTreeSet<String>,
-    /// The size of the pending messages, including [`OVERHEAD_BYTES`].
-    pending_bytes: usize,
+    /// The size of those messages and of the unfit ones, including [`OVERHEAD_BYTES`].
+    pending_held_bytes: usize,
+    pending_unfit_bytes: usize,
 }
 
 struct PendingMessage {
     order_key: String,
     reason: String,
     value: Bytes,
+    is_unfit: bool,
 }
 
 /// The reason for which a rejected message blocks the link instead of being set aside.
@@ -83,8 +85,14 @@ pub(crate) enum NotSetAside {
 pub(crate) struct StoredAgain {
     /// The number of leading messages that are durable or have expired.
     pub(crate) count: usize,
-    /// The reason for which the next message is rejected, if it is.
-    pub(crate) rejection: Option<String>,
+    /// The rejection of the next message, if it is rejected.
+    pub(crate) rejection: Option<RejectedAgain>,
+}
+
+pub(crate) struct RejectedAgain {
+    pub(crate) reason: String,
+    /// `None` unless the message is too large or invalid.
+    pub(crate) flaw: Option<Skip>,
 }
 
 impl NotSetAside {
@@ -130,9 +138,9 @@ impl InboundSetAside {
         (index.count, index.topics())
     }
 
-    /// The bytes that count against the link's bound.
-    pub(super) fn bytes(&self) -> usize {
-        self.index.lock().bytes
+    /// The bytes of the unfit messages, or of the held ones.
+    pub(super) fn bytes(&self, is_unfit: bool) -> usize {
+        self.index.lock().bytes(is_unfit)
     }
 
     fn key(&self, number: u64) -> Key {
@@ -153,14 +161,15 @@ impl InboundSetAside {
             is_index_current,
             pending: Vec::new(),
             pending_keys: BTreeSet::new(),
-            pending_bytes: 0,
+            pending_held_bytes: 0,
+            pending_unfit_bytes: 0,
         })
     }
 
     async fn load(&self) -> Result<(), Failure> {
         let spec = &self.link.spec;
         let may_have_any =
-            (spec::sets_aside(spec) && !spec.inbound.is_empty()) || self.link.revision > 0;
+            (spec::may_set_aside(spec) && !spec.inbound.is_empty()) || self.link.revision > 0;
         if !may_have_any || !self.store.exists() {
             return Ok(());
         }
@@ -175,6 +184,7 @@ impl InboundSetAside {
                 number: key.number,
                 offset,
                 bytes: value.len() + OVERHEAD_BYTES,
+                is_unfit: message.is_unfit,
             };
             Some((message.order_key, reason.to_owned(), stored))
         });
@@ -195,8 +205,7 @@ impl InboundSetAside {
         self.store.delete(&guard, &corrupt).await?;
 
         let mut current = self.index.lock();
-        index.retried.append(&mut current.retried);
-        index.end_drained_retries();
+        index.resume_retries(&mut current);
         *current = index;
         self.retry_work.notify_one();
         Ok(())
@@ -261,20 +270,25 @@ impl InboundSetAside {
         count
     }
 
+    /// Like [`Self::retry`], without the unfit messages.
+    pub(super) fn retry_held(&self, order_key: Option<&str>) {
+        if self.index.lock().retry_held(order_key) > 0 {
+            self.retry_work.notify_one();
+        }
+    }
+
     /// Deletes the first `count` messages of an order key, and retries the others. Returns the
     /// number of deleted messages.
     pub(super) async fn discard(&self, order_key: &str, count: usize) -> Result<usize, Failure> {
-        if count == 0 || self.index.lock().last_number_of(order_key).is_none() {
+        if self.index.lock().first_numbers(order_key, count).is_empty() {
             return Ok(0);
         }
 
         let mut writer = self.writer().await?;
-        let messages: Vec<_> = self
-            .index
-            .lock()
-            .messages(order_key)
-            .take(count)
-            .map(|message| (order_key.to_owned(), message.number))
+        let numbers = self.index.lock().first_numbers(order_key, count);
+        let messages: Vec<_> = numbers
+            .into_iter()
+            .map(|number| (order_key.to_owned(), number))
             .collect();
         writer.delete(&messages).await?;
 
@@ -282,7 +296,7 @@ impl InboundSetAside {
             let name = format!("the set-aside inbound messages of {order_key}");
             self.counters
                 .skip(Skip::Operator, messages.len() as u64, &name);
-            self.retry(Some(order_key));
+            self.retry_held(Some(order_key));
         }
         Ok(messages.len())
     }
@@ -291,25 +305,19 @@ impl InboundSetAside {
 // === impl InboundWriter ===
 
 impl InboundWriter<'_> {
-    /// Whether any order key has set-aside messages.
+    /// Whether any order key is held.
     pub(crate) fn holds_any(&self) -> bool {
-        !self.pending.is_empty() || self.set_aside.index.lock().count > 0
+        !self.pending_keys.is_empty() || self.set_aside.index.lock().holds_any()
     }
 
     /// Whether the messages of an order key have to follow earlier ones that are set aside.
     pub(crate) fn holds(&self, order_key: &str) -> bool {
-        self.pending_keys.contains(order_key)
-            || self
-                .set_aside
-                .index
-                .lock()
-                .last_number_of(order_key)
-                .is_some()
+        self.pending_keys.contains(order_key) || self.set_aside.index.lock().holds(order_key)
     }
 
     /// Whether the transport should flush before it adds another message.
     pub(crate) fn is_full(&self) -> bool {
-        self.pending_bytes >= APPEND_BYTES_MAX
+        self.pending_held_bytes + self.pending_unfit_bytes >= APPEND_BYTES_MAX
     }
 
     /// Adds a message to those that the next flush sets aside. `reason` is [`FOLLOWS_REJECTED`] for
@@ -321,26 +329,37 @@ impl InboundWriter<'_> {
         reason: &str,
     ) -> Result<(), NotSetAside> {
         let set_aside = self.set_aside;
-        if !spec::sets_aside(&set_aside.link.spec) && !self.holds(&message.order_key) {
+        if link.on_reject() == OnReject::Block && !self.holds(&message.order_key) {
             return Err(NotSetAside::Blocks);
         }
 
         let value = inbound_records::encode(&message, reason);
-        let pending_bytes = self.pending_bytes + value.len() + OVERHEAD_BYTES;
         if value.len() > VALUE_BYTES_MAX {
             return Err(NotSetAside::TooLarge);
         }
-        if link.set_aside.bytes() + pending_bytes > set_aside.node.config().link.set_aside_bytes_max
+
+        let is_unfit = message.is_unfit;
+        let pending_bytes = if is_unfit {
+            &mut self.pending_unfit_bytes
+        } else {
+            &mut self.pending_held_bytes
+        };
+        let needed = *pending_bytes + value.len() + OVERHEAD_BYTES;
+        if link.set_aside.bytes(is_unfit) + needed
+            > set_aside.node.config().link.set_aside_bytes_max
         {
             return Err(NotSetAside::NoRoom);
         }
 
-        self.pending_bytes = pending_bytes;
-        self.pending_keys.insert(message.order_key.clone());
+        *pending_bytes = needed;
+        if !is_unfit {
+            self.pending_keys.insert(message.order_key.clone());
+        }
         self.pending.push(PendingMessage {
             order_key: message.order_key,
             reason: reason.to_owned(),
             value,
+            is_unfit,
         });
         Ok(())
     }
@@ -355,7 +374,8 @@ impl InboundWriter<'_> {
         let mut pending = std::mem::take(&mut self.pending);
         pending.truncate(count);
         self.pending_keys.clear();
-        self.pending_bytes = 0;
+        self.pending_held_bytes = 0;
+        self.pending_unfit_bytes = 0;
 
         let mut bytes = 0;
         let mut start = 0;
@@ -392,8 +412,9 @@ impl InboundWriter<'_> {
                 order_key,
                 reason,
                 value,
+                is_unfit,
             } = message;
-            if reason != FOLLOWS_REJECTED && index.last_number_of(order_key).is_none() {
+            if reason != FOLLOWS_REJECTED && index.last_number_of(order_key, *is_unfit).is_none() {
                 let name = format!("the inbound message to {order_key}");
                 set_aside.counters.set_aside(&name, reason);
             }
@@ -401,6 +422,7 @@ impl InboundWriter<'_> {
                 number,
                 offset: first_offset.plus(place),
                 bytes: value.len() + OVERHEAD_BYTES,
+                is_unfit: *is_unfit,
             };
             index.add(order_key, reason, stored);
         }
@@ -435,6 +457,18 @@ impl InboundWriter<'_> {
         link: &Running,
         mut page: Vec<(u64, Inbound)>,
     ) -> Result<(), Failure> {
+        for (number, message) in page.iter_mut().filter(|(_, message)| message.is_unfit) {
+            let index = &self.set_aside.index;
+            let is_last = index.lock().last_number_of(&message.order_key, true) == Some(*number);
+            match &mut message.body {
+                InboundBody::Message(message) => {
+                    Box::pin(mqtt::keep_newer_value(link, message, is_last)).await?;
+                }
+                InboundBody::Record(record) => record.is_resent = true,
+                InboundBody::Malformed(_) => {}
+            }
+        }
+
         while !page.is_empty() {
             let bodies: Vec<_> = page.iter().map(|(_, message)| &message.body).collect();
             let StoredAgain { count, rejection } = match Kind::of(&link.link.spec) {
@@ -448,11 +482,42 @@ impl InboundWriter<'_> {
                 .collect();
             self.delete(&stored).await?;
 
-            if let (Some(reason), Some((_, rejected))) = (rejection, page.first()) {
-                let order_key = rejected.order_key.clone();
-                self.set_aside.index.lock().reject(&order_key, &reason);
-                page.retain(|(_, message)| message.order_key != order_key);
+            if let Some(rejection) = rejection
+                && !page.is_empty()
+            {
+                Box::pin(self.reject_first(link, &mut page, rejection)).await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Takes the first message out of a retried `page`, with the messages that it still holds.
+    async fn reject_first(
+        &mut self,
+        link: &Running,
+        page: &mut Vec<(u64, Inbound)>,
+        RejectedAgain { reason, flaw }: RejectedAgain,
+    ) -> Result<(), Failure> {
+        let (number, mut rejected) = page.remove(0);
+        let order_key = rejected.order_key.clone();
+
+        // A held message that turns out to be unfit is stored anew, and no longer holds the others.
+        if let Some(flaw) = flaw
+            && !rejected.is_unfit
+            && link.on_reject() == OnReject::Continue
+        {
+            rejected.is_unfit = true;
+            if self.push(link, rejected, &reason).is_err() {
+                link.skipped(flaw, 1, &format!("the inbound message to {order_key}"));
+            }
+            self.flush().await?;
+            return self.delete(&[(order_key, number)]).await;
+        }
+
+        let index = &self.set_aside.index;
+        index.lock().reject(&order_key, number, &reason);
+        if !rejected.is_unfit {
+            page.retain(|(_, message)| message.is_unfit || message.order_key != order_key);
         }
         Ok(())
     }

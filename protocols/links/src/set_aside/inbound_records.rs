@@ -8,19 +8,23 @@
 //!        2, and a Kafka record: the local topic, the remote partition, a batch of that one record
 //! ```
 //!
-//! The order key of an MQTT message is its local topic.
+//! The order key of an MQTT message is its local topic. From feature level 9, the value of an unfit
+//! message has the format 4, and the same fields.
 
 use bytes::Bytes;
 use mainstem_broker::{MessageProperties, Publish, QoS};
 use mainstem_broker_core::codec::{Reader, Writer};
 
 const FORMAT: u8 = 2;
+const UNFIT_FORMAT: u8 = 4;
 
 /// An inbound message that is not stored in its local topic.
 pub(crate) struct Inbound {
     /// The local MQTT topic, or the local Kafka topic with a slash and the record's key.
     pub(crate) order_key: String,
     pub(crate) body: InboundBody,
+    /// Whether the message is set aside alone, as too large or invalid.
+    pub(crate) is_unfit: bool,
 }
 
 pub(crate) enum InboundBody {
@@ -44,10 +48,16 @@ pub(crate) struct InboundRecord {
     pub(crate) remote_partition: i32,
     /// An uncompressed batch with only this record.
     pub(crate) batch: Bytes,
+    /// Whether a retry marks the record as resent. This is not stored.
+    pub(crate) is_resent: bool,
+}
+
+fn format_of(is_unfit: bool) -> u8 {
+    if is_unfit { UNFIT_FORMAT } else { FORMAT }
 }
 
 pub(super) fn encode(inbound: &Inbound, reason: &str) -> Bytes {
-    let mut writer = Writer::new(FORMAT);
+    let mut writer = Writer::new(format_of(inbound.is_unfit));
     writer.text(reason).text(&inbound.order_key);
 
     match &inbound.body {
@@ -79,7 +89,8 @@ pub(super) fn encode(inbound: &Inbound, reason: &str) -> Bytes {
 
 /// Decodes a message, and the reason for setting the message aside.
 pub(super) fn decode(value: &[u8]) -> Option<(Inbound, &str)> {
-    let mut reader = Reader::versioned(value, FORMAT)?;
+    let is_unfit = value.first() == Some(&UNFIT_FORMAT);
+    let mut reader = Reader::versioned(value, format_of(is_unfit))?;
     let owned = |reader: &mut Reader<'_>| reader.bytes().map(Bytes::copy_from_slice);
     let reason = reader.text()?;
     let order_key = reader.text()?.to_owned();
@@ -103,9 +114,15 @@ pub(super) fn decode(value: &[u8]) -> Option<(Inbound, &str)> {
             local_topic: reader.text()?.to_owned(),
             remote_partition: reader.u32()?.cast_signed(),
             batch: owned(&mut reader)?,
+            is_resent: false,
         }),
         _ => return None,
     };
 
-    Some((Inbound { order_key, body }, reason))
+    let inbound = Inbound {
+        order_key,
+        body,
+        is_unfit,
+    };
+    Some((inbound, reason))
 }

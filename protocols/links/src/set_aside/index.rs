@@ -1,5 +1,8 @@
 //! The in-memory index of a link's set-aside messages. The index groups the messages by order key,
 //! and holds the offset of each message's record.
+//!
+//! A **held** message keeps the later ones of its order key waiting, and they are retried in order.
+//! An **unfit** message was too large or invalid. It holds nothing, and is retried by itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -20,6 +23,7 @@ pub(super) struct Stored {
     pub(super) offset: Offset,
     /// The size of the message, including [`OVERHEAD_BYTES`].
     pub(super) bytes: usize,
+    pub(super) is_unfit: bool,
 }
 
 /// The messages of one order key, by rising number. A group is never empty.
@@ -29,131 +33,262 @@ struct Group {
     reason: String,
 }
 
+/// The held messages, or the unfit ones.
+#[derive(Default)]
+struct Groups {
+    by_key: BTreeMap<String, Group>,
+    bytes: usize,
+}
+
 #[derive(Default)]
 pub(super) struct Index {
-    groups: BTreeMap<String, Group>,
-    /// The order keys that `link retry` is sending. A key is removed when rejected again or when
+    held: Groups,
+    unfit: Groups,
+    /// The held order keys that a retry is sending. A key is removed when rejected again or when
     /// the key goes live.
     pub(super) retried: BTreeSet<String>,
+    /// The order key of each unfit message that a retry is sending, by the message's number.
+    retried_unfit: BTreeMap<u64, String>,
     pub(super) count: u64,
-    pub(super) bytes: usize,
     /// The highest number that a message has had.
     pub(super) last_number: u64,
 }
 
+/// Adds `topic` to a list of topics, or its messages to the entry of the same name.
+pub(super) fn merge_topic(topics: &mut Vec<SetAsideTopic>, topic: SetAsideTopic) {
+    match topics.iter_mut().find(|known| known.topic == topic.topic) {
+        Some(known) => known.messages += topic.messages,
+        None => topics.push(topic),
+    }
+}
+
+// === impl Groups ===
+
+impl Groups {
+    fn messages(&self, key: &str) -> impl DoubleEndedIterator<Item = &Stored> {
+        self.by_key
+            .get(key)
+            .into_iter()
+            .flat_map(|group| &group.messages)
+    }
+
+    fn find(&self, key: &str, number: u64) -> Option<&Stored> {
+        let messages = &self.by_key.get(key)?.messages;
+        let place = messages.binary_search_by_key(&number, |message| message.number);
+        messages.get(place.ok()?)
+    }
+
+    /// Returns whether there was such a message.
+    fn remove(&mut self, key: &str, number: u64) -> bool {
+        let Some(Group { messages, .. }) = self.by_key.get_mut(key) else {
+            return false;
+        };
+        let place = messages.binary_search_by_key(&number, |message| message.number);
+        let Some(removed) = place.ok().and_then(|place| messages.remove(place)) else {
+            return false;
+        };
+
+        self.bytes -= removed.bytes;
+        if messages.is_empty() {
+            self.by_key.remove(key);
+        }
+        true
+    }
+
+    /// Returns the group of one order key, or all groups.
+    fn select(&self, key: Option<&str>) -> impl Iterator<Item = (&String, &Group)> {
+        self.by_key
+            .iter()
+            .filter(move |(own, _)| key.is_none_or(|key| key == *own))
+    }
+}
+
+// === impl Index ===
+
 impl Index {
+    fn groups(&self, is_unfit: bool) -> &Groups {
+        if is_unfit { &self.unfit } else { &self.held }
+    }
+
+    fn groups_mut(&mut self, is_unfit: bool) -> &mut Groups {
+        if is_unfit {
+            &mut self.unfit
+        } else {
+            &mut self.held
+        }
+    }
+
+    /// The bytes of the unfit messages, or of the held ones.
+    pub(super) fn bytes(&self, is_unfit: bool) -> usize {
+        self.groups(is_unfit).bytes
+    }
+
     pub(super) fn add(&mut self, key: &str, reason: &str, stored: Stored) {
-        let group = self.groups.entry(key.to_owned()).or_insert_with(|| Group {
-            messages: VecDeque::new(),
-            reason: reason.to_owned(),
-        });
+        let groups = self.groups_mut(stored.is_unfit);
+        let group = groups
+            .by_key
+            .entry(key.to_owned())
+            .or_insert_with(|| Group {
+                messages: VecDeque::new(),
+                reason: reason.to_owned(),
+            });
         group.messages.push_back(stored);
+        groups.bytes += stored.bytes;
+
         self.count += 1;
-        self.bytes += stored.bytes;
         self.last_number = stored.number;
     }
 
     /// Adds a message that an earlier run of the link has set aside.
     pub(super) fn load(&mut self, key: &str, reason: &str, stored: Stored) {
         // The rejected message has passed or was skipped, so a retry had begun.
-        if reason == FOLLOWS_REJECTED && !self.groups.contains_key(key) {
+        if reason == FOLLOWS_REJECTED && !self.holds(key) {
             self.retried.insert(key.to_owned());
         }
         self.add(key, reason, stored);
     }
 
+    /// Continues the retries of the index that this one replaces.
+    pub(super) fn resume_retries(&mut self, former: &mut Self) {
+        self.retried.append(&mut former.retried);
+        self.end_drained_retries();
+
+        self.retried_unfit.append(&mut former.retried_unfit);
+        self.retried_unfit
+            .retain(|number, key| self.unfit.find(key, *number).is_some());
+    }
+
     /// Begins the retry of one order key, or of all keys. Returns the number of messages.
     pub(super) fn retry(&mut self, key: Option<&str>) -> usize {
+        let mut count = self.retry_held(key);
+        for (key, group) in self.unfit.select(key) {
+            count += group.messages.len();
+            let messages = group.messages.iter();
+            self.retried_unfit
+                .extend(messages.map(|message| (message.number, key.clone())));
+        }
+        count
+    }
+
+    /// Like [`Index::retry`], without the unfit messages.
+    pub(super) fn retry_held(&mut self, key: Option<&str>) -> usize {
         let mut count = 0;
-        for (held, group) in &self.groups {
-            if key.is_none_or(|key| key == held) {
-                count += group.messages.len();
-                self.retried.insert(held.clone());
-            }
+        for (key, group) in self.held.select(key) {
+            count += group.messages.len();
+            self.retried.insert(key.clone());
         }
         count
     }
 
     /// Ends the retries of the order keys that have no message left.
     pub(super) fn end_drained_retries(&mut self) {
-        self.retried.retain(|key| self.groups.contains_key(key));
+        self.retried
+            .retain(|key| self.held.by_key.contains_key(key));
+    }
+
+    /// Ends the retries of all keys of a Kafka topic.
+    pub(super) fn end_retries_of(&mut self, kafka_topic: &str) {
+        self.retried.retain(|key| {
+            key.split('/').next() != Some(kafka_topic) || !self.held.by_key.contains_key(key)
+        });
     }
 
     pub(super) fn remove(&mut self, key: &str, number: u64) {
-        let Some(group) = self.groups.get_mut(key) else {
-            return;
-        };
-        let place = group
-            .messages
-            .binary_search_by_key(&number, |message| message.number);
-        if let Some(removed) = place.ok().and_then(|place| group.messages.remove(place)) {
+        self.retried_unfit.remove(&number);
+        if self.held.remove(key, number) || self.unfit.remove(key, number) {
             self.count -= 1;
-            self.bytes -= removed.bytes;
-        }
-        if group.messages.is_empty() {
-            self.groups.remove(key);
         }
     }
 
-    /// Ends the retry of an order key, because a retried message is rejected again.
-    pub(super) fn reject(&mut self, key: &str, reason: &str) {
-        if let Some(group) = self.groups.get_mut(key) {
-            reason.clone_into(&mut group.reason);
+    /// Ends the retry of a message that is rejected again, and of the messages that it holds.
+    pub(super) fn reject(&mut self, key: &str, number: u64, reason: &str) {
+        let is_unfit = self.unfit.find(key, number).is_some();
+        let Some(group) = self.groups_mut(is_unfit).by_key.get_mut(key) else {
+            return;
+        };
+
+        reason.clone_into(&mut group.reason);
+        if is_unfit {
+            self.retried_unfit.remove(&number);
+        } else {
             self.retried.remove(key);
         }
     }
 
-    pub(super) fn keys(&self) -> impl Iterator<Item = String> {
-        self.groups.keys().cloned()
+    pub(super) fn held_keys(&self) -> impl Iterator<Item = String> {
+        self.held.by_key.keys().cloned()
     }
 
-    pub(super) fn messages(&self, key: &str) -> impl ExactSizeIterator<Item = &Stored> {
-        let group = self.groups.get(key);
-        group.map(|group| group.messages.iter()).unwrap_or_default()
+    pub(super) fn holds_any(&self) -> bool {
+        !self.held.by_key.is_empty()
     }
 
-    pub(super) fn last_number_of(&self, key: &str) -> Option<u64> {
-        Some(self.groups.get(key)?.messages.back()?.number)
+    pub(super) fn holds(&self, key: &str) -> bool {
+        self.held.by_key.contains_key(key)
+    }
+
+    /// Returns the numbers of an order key's first `count` messages of both kinds.
+    pub(super) fn first_numbers(&self, key: &str, count: usize) -> Vec<u64> {
+        let held = self.held.messages(key).take(count);
+        let unfit = self.unfit.messages(key).take(count);
+        let mut numbers: Vec<_> = held.chain(unfit).map(|message| message.number).collect();
+        numbers.sort_unstable();
+        numbers.truncate(count);
+        numbers
+    }
+
+    /// Returns the number of an order key's last unfit message, or of its last held one.
+    pub(super) fn last_number_of(&self, key: &str, is_unfit: bool) -> Option<u64> {
+        Some(self.groups(is_unfit).messages(key).next_back()?.number)
     }
 
     /// Whether a record that was read is the present one of a message that is being retried.
     pub(super) fn is_retried(&self, key: &str, number: u64, offset: Offset) -> bool {
-        if !self.retried.contains(key) {
+        let is_unfit = self.retried_unfit.contains_key(&number);
+        if !is_unfit && !self.retried.contains(key) {
             return false;
         }
 
-        self.groups.get(key).is_some_and(|Group { messages, .. }| {
-            let place = messages.binary_search_by_key(&number, |message| message.number);
-            place.is_ok_and(|place| messages[place].offset == offset)
-        })
+        let stored = self.groups(is_unfit).find(key, number);
+        stored.is_some_and(|stored| stored.offset == offset)
     }
 
     /// Returns the order key and the position of the oldest message that is being retried.
     pub(super) fn first_retried(&self) -> Option<(String, Stored)> {
-        let (key, stored) = self
+        let held = self
             .retried
             .iter()
-            .filter_map(|key| Some((key, *self.messages(key).next()?)))
-            .min_by_key(|(_, stored)| stored.offset)?;
-        Some((key.clone(), stored))
+            .filter_map(|key| Some((key, self.held.messages(key).next()?)));
+        let unfit = self
+            .retried_unfit
+            .first_key_value()
+            .and_then(|(number, key)| Some((key, self.unfit.find(key, *number)?)));
+
+        let (key, stored) = held.chain(unfit).min_by_key(|(_, stored)| stored.offset)?;
+        Some((key.clone(), *stored))
     }
 
     /// The retried order keys that have no message left.
     pub(super) fn drained(&self) -> BTreeSet<String> {
         self.retried
             .iter()
-            .filter(|key| !self.groups.contains_key(*key))
+            .filter(|key| !self.holds(key))
             .cloned()
             .collect()
     }
 
     pub(super) fn topics(&self) -> Vec<SetAsideTopic> {
-        let groups = self.groups.iter().take(TOPICS_SHOWN_MAX);
-        let topics = groups.map(|(key, group)| SetAsideTopic {
-            topic: key.clone(),
-            messages: group.messages.len() as u64,
-            reason: group.reason.clone(),
-        });
-        topics.collect()
+        let mut topics = Vec::new();
+        for groups in [&self.held, &self.unfit] {
+            for (key, group) in groups.by_key.iter().take(TOPICS_SHOWN_MAX) {
+                let topic = SetAsideTopic {
+                    topic: key.clone(),
+                    messages: group.messages.len() as u64,
+                    reason: group.reason.clone(),
+                };
+                merge_topic(&mut topics, topic);
+            }
+        }
+        topics
     }
 }

@@ -1,4 +1,4 @@
-//! The messages that the remote has rejected, with `--on-reject set-aside`.
+//! The messages that the remote has rejected, unless the link blocks at them.
 //!
 //! One rejected message must not hold up a site, and later messages of the same topic must not
 //! overtake the rejected one (I-LINK-6). So the outbox parks the message and holds the order key.
@@ -6,13 +6,17 @@
 //! records.
 //!
 //! ```text
-//! live ──rejected──► held ──link retry──► retried ──none is left──► live
-//!                      ▲──rejected again────┘
+//! live ──rejected──► held ──link retry, or a minute──► retried ──none is left──► live
+//!                      ▲──────────rejected again──────────┘
 //! ```
 //!
 //! A retry puts one read at a time back into the outbox, and deletes the messages that the remote
 //! has acknowledged. New messages of the topic are set aside meanwhile. The topic goes live when
 //! the last deletion is durable, so no later owner can resend an older message.
+//!
+//! By default, a message that is too large or invalid holds nothing, because no wait would help it.
+//! Only an operator retries such an **unfit** message. The unfit messages have a bound of their own, so
+//! that they take no room from a denied topic, which is never skipped.
 //!
 //! [`inbound`] does the same for the messages that this cluster has rejected.
 
@@ -22,7 +26,7 @@ mod index;
 mod records;
 mod store;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use mainstem_admin_types::links::SetAsideTopic;
 use mainstem_broker::LinkNode;
@@ -34,12 +38,12 @@ use tokio_util::sync::CancellationToken;
 
 use self::{
     inbound::InboundSetAside,
-    index::{Index, OVERHEAD_BYTES, Stored, TOPICS_SHOWN_MAX},
+    index::{Index, OVERHEAD_BYTES, Stored, TOPICS_SHOWN_MAX, merge_topic},
     records::Key,
     store::Store,
 };
 pub(crate) use self::{
-    inbound::{InboundWriter, NotSetAside, StoredAgain},
+    inbound::{InboundWriter, NotSetAside, RejectedAgain, StoredAgain},
     inbound_records::{Inbound, InboundBody, InboundMessage, InboundRecord},
 };
 use crate::{
@@ -49,11 +53,13 @@ use crate::{
     outbox::{Body, Outbox, Outgoing, Retry},
     ownership::Ownership,
     running::Running,
-    spec,
+    spec::{self, OnReject},
 };
 
 /// The pause after a step that has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The interval at which a link without `--on-reject` tries its held topics again.
+const RETRY_HELD_EVERY: Duration = Duration::from_secs(60);
 /// The failures in a row after which the link counts as blocked. A new topic takes a moment to open.
 const FAILURES_SHOWN_FROM: u32 = 10;
 /// The largest value, which leaves room for its key in a batch.
@@ -141,20 +147,18 @@ impl SetAside {
         let index = self.index.lock();
         let mut topics = index.topics();
         for inbound in inbound_topics {
-            match topics.iter_mut().find(|known| known.topic == inbound.topic) {
-                Some(two_way) => two_way.messages += inbound.messages,
-                None => topics.push(inbound),
-            }
+            merge_topic(&mut topics, inbound);
         }
 
         topics.truncate(TOPICS_SHOWN_MAX);
         (index.count + inbound_count, topics)
     }
 
-    /// The bytes of both directions, which `mainstem.link.set.aside.max.bytes` limits.
-    fn bytes(&self) -> usize {
-        let inbound_bytes = self.inbound.bytes();
-        self.index.lock().bytes + inbound_bytes
+    /// The bytes of the unfit messages of both directions, or of the held ones.
+    /// `mainstem.link.set.aside.max.bytes` limits each.
+    fn bytes(&self, is_unfit: bool) -> usize {
+        let inbound_bytes = self.inbound.bytes(is_unfit);
+        self.index.lock().bytes(is_unfit) + inbound_bytes
     }
 
     fn key(&self, number: u64) -> Key {
@@ -189,11 +193,27 @@ impl SetAside {
         }
     }
 
+    /// Retries the held topics of both directions every minute, forever, unless `--on-reject` is set.
+    pub(crate) async fn retry_held_topics(&self, link: &Running) {
+        self.loaded().await;
+        loop {
+            self.node.env().sleep(RETRY_HELD_EVERY).await;
+            if link.on_reject() != OnReject::Continue {
+                continue;
+            }
+
+            self.inbound.retry_held(None);
+            if self.index.lock().retry_held(None) > 0 {
+                self.outbox.set_aside_work.notify_one();
+            }
+        }
+    }
+
     async fn load(&self) -> Result<(), Failure> {
         // The first writer loads the index of the inbound messages.
         drop(self.inbound.writer().await?);
 
-        let may_have_any = spec::sets_aside(&self.link.spec) || self.link.revision > 0;
+        let may_have_any = spec::may_set_aside(&self.link.spec) || self.link.revision > 0;
         if !may_have_any || !self.store.exists() {
             return Ok(());
         }
@@ -209,6 +229,7 @@ impl SetAside {
                 number: key.number,
                 offset,
                 bytes: value.len() + OVERHEAD_BYTES,
+                is_unfit: record.is_unfit,
             };
             Some((record.order_key().into_owned(), reason.to_owned(), stored))
         });
@@ -227,7 +248,7 @@ impl SetAside {
         }
 
         self.store.delete(&guard, &obsolete).await?;
-        self.outbox.hold(index.keys());
+        self.outbox.hold(index.held_keys());
         *self.index.lock() = index;
         self.outbox.set_aside_work.notify_one();
         Ok(())
@@ -238,7 +259,11 @@ impl SetAside {
     async fn step(&self, link: &Running) -> Result<Option<Failure>, Failure> {
         let retries = &mut *self.retries.lock().await;
         self.delete_ended(retries).await?;
-        let obstacle = self.store_parked().await?;
+        let obstacle = self.store_parked(false).await?;
+        if obstacle.is_some() {
+            self.store_parked(true).await?;
+        }
+
         let drained = self.index.lock().drained();
         if !drained.is_empty() {
             let kept = self.outbox.release(drained.clone());
@@ -261,7 +286,17 @@ impl SetAside {
             let number = record.set_aside_as.unwrap_or(0);
             match retry {
                 Retry::Ended => retries.ended.push((key.into_owned(), number)),
-                Retry::Rejected(reason) => self.index.lock().reject(&key, &reason),
+                Retry::Rejected(reason) => {
+                    let mut index = self.index.lock();
+                    index.reject(&key, number, &reason);
+                    // Kafka denies a topic as a whole, so its other keys need not be sent.
+                    if matches!(record.body, Body::Record(_))
+                        && !record.is_unfit
+                        && self.link.spec.on_reject.is_none()
+                    {
+                        index.end_retries_of(&record.source.topic);
+                    }
+                }
                 Retry::Withdrawn => {}
             }
         }
@@ -278,29 +313,41 @@ impl SetAside {
         for (key, number) in retries.ended.drain(..) {
             index.remove(&key, number);
             // A key whose last message has ended goes live, also if another one was rejected before.
-            if index.messages(&key).len() == 0 {
+            if !index.holds(&key) {
                 index.retried.insert(key);
             }
         }
         Ok(())
     }
 
-    /// Stores the first parked records, as far as the bound allows.
-    async fn store_parked(&self) -> Result<Option<Failure>, Failure> {
-        let mut bytes = self.bytes();
-        let last_number = self.index.lock().last_number;
+    /// Stores the first parked records, or only the unfit ones among them, as far as the bounds allow.
+    /// An unfit record beyond its bound is skipped.
+    async fn store_parked(&self, only_unfit: bool) -> Result<Option<Failure>, Failure> {
+        let bytes_max = self.node.config().link.set_aside_bytes_max;
+        let mut held_bytes = self.bytes(false);
+        let mut unfit_bytes = self.bytes(true);
+        let mut number = self.index.lock().last_number;
 
         let mut batch = Vec::new();
         let mut obstacle = None;
-        for (number, (record, reason)) in (last_number + 1..).zip(self.outbox.parked()) {
-            let value = records::encode(&record, &reason);
-            bytes += value.len() + OVERHEAD_BYTES;
-            if bytes > self.node.config().link.set_aside_bytes_max || value.len() > VALUE_BYTES_MAX
-            {
-                obstacle = Some(no_room(&record, &reason));
+        for (record, cause) in self.outbox.parked(only_unfit) {
+            let value = records::encode(&record, &cause);
+            let bytes = match cause.flaw {
+                Some(_) => &mut unfit_bytes,
+                None => &mut held_bytes,
+            };
+            let needed = *bytes + value.len() + OVERHEAD_BYTES;
+
+            if needed <= bytes_max && value.len() <= VALUE_BYTES_MAX {
+                *bytes = needed;
+                number += 1;
+                batch.push((number, value, record, cause));
+            } else if let Some(flaw) = cause.flaw {
+                self.outbox.skip(record.sequence, flaw);
+            } else {
+                obstacle = Some(no_room(&record, &cause.reason));
                 break;
             }
-            batch.push((number, value, record, reason));
         }
         if batch.is_empty() {
             return Ok(obstacle);
@@ -314,20 +361,23 @@ impl SetAside {
         let first = self.store.append(&guard, values.into_iter()).await?;
 
         let mut index = self.index.lock();
-        for (place, (number, value, record, reason)) in (0..).zip(&batch) {
+        for (place, (number, value, record, cause)) in (0..).zip(&batch) {
             let key = record.order_key();
-            if index.messages(&key).len() == 0 && !index.retried.contains(&*key) {
-                self.counters.set_aside(&record.source, reason);
+            let is_unfit = cause.flaw.is_some();
+            let is_first = index.last_number_of(&key, is_unfit).is_none();
+            if is_first && (is_unfit || !index.retried.contains(&*key)) {
+                self.counters.set_aside(&record.source, &cause.reason);
             }
             let stored = Stored {
                 number: *number,
                 offset: first.plus(place),
                 bytes: value.len() + OVERHEAD_BYTES,
+                is_unfit,
             };
-            index.add(&key, reason, stored);
+            index.add(&key, &cause.reason, stored);
         }
 
-        self.outbox.pass_parked(batch.iter().map(|entry| &*entry.2));
+        self.outbox.pass_parked(batch.iter().map(|entry| &entry.2));
         Ok(obstacle)
     }
 
@@ -354,8 +404,12 @@ impl SetAside {
             index.is_retried(&record.order_key(), number, *offset)
         });
 
+        let unfit = found.iter().map(|(_, record)| record);
+        let unfit = unfit.filter(|record| record.is_unfit).collect();
+        let present_values = Box::pin(present_values(link, unfit)).await?;
+
         let mut values = SiteValues::default();
-        for (_, record) in &found {
+        for (_, record) in found.iter().filter(|(_, record)| !record.is_unfit) {
             values.add(link, &record.source, &record.body);
         }
         let _two_way = Box::pin(values.reclaim(link)).await?;
@@ -371,11 +425,11 @@ impl SetAside {
                 .iter()
                 .filter_map(|record| {
                     let key = record.order_key();
-                    let is_last = index.last_number_of(&key) == record.set_aside_as;
+                    let is_last = index.last_number_of(&key, false) == record.set_aside_as;
                     is_last.then(|| key.into_owned())
                 })
                 .collect();
-            self.outbox.push_retried(records, ending);
+            self.outbox.push_retried(records, &present_values, ending);
         } else if next == Some(first.offset) {
             return Err(Failure::retry("the set-aside messages cannot be read yet"));
         } else {
@@ -413,14 +467,7 @@ impl SetAside {
         self.outbox.withdraw(key);
         self.delete_ended(retries).await?;
 
-        let numbers: Vec<u64> = {
-            let index = self.index.lock();
-            index
-                .messages(key)
-                .take(count)
-                .map(|message| message.number)
-                .collect()
-        };
+        let numbers = self.index.lock().first_numbers(key, count);
         if !numbers.is_empty() {
             let name = format!("the set-aside messages of {key}");
             self.counters
@@ -434,6 +481,41 @@ impl SetAside {
         self.delete_ended(retries).await?;
         Ok(numbers.len())
     }
+}
+
+/// Returns the numbers of the `unfit` messages that are still the retained values of their topics, and
+/// has the outbox watch those topics.
+async fn present_values(
+    link: &Running,
+    mut unfit: Vec<&Outgoing>,
+) -> Result<BTreeSet<u64>, Failure> {
+    let mut numbers = BTreeSet::new();
+    unfit.retain(|record| matches!(&record.body, Body::Message(message) if message.retain));
+    let Some(view) = link.selection.view.as_ref().filter(|_| !unfit.is_empty()) else {
+        return Ok(numbers);
+    };
+
+    let topics = unfit.iter().map(|record| record.order_key().into_owned());
+    link.outbox.watch(topics.collect());
+
+    let image = link.broker.image();
+    let mut partitions: Vec<_> = unfit.iter().map(|record| record.source.partition).collect();
+    partitions.retain(|id| image.partition(*id).is_some());
+    if !view.knows_retained(partitions).await {
+        return Err(Failure::retry("the retained messages are not known yet"));
+    }
+
+    for record in unfit {
+        let latest = view.latest_retained(&record.order_key()).await;
+        let latest = latest.map_err(|error| Failure::retry(error.to_string()))?;
+        let source = &record.source;
+        if latest.is_some_and(|(value, _)| {
+            value.partition == source.partition && value.offset == source.offset
+        }) {
+            numbers.extend(record.set_aside_as);
+        }
+    }
+    Ok(numbers)
 }
 
 fn no_room(record: &Outgoing, reason: &str) -> Failure {

@@ -7,6 +7,8 @@
 //!        1, and a Kafka record: key, the size of its content, the encoded record
 //! ```
 //!
+//! From feature level 9, the value of an unfit message has the format 3, and the same fields.
+//!
 //! Each link numbers messages in order, from 1. The tombstone with the number 0 marks the start of
 //! a run. Inbound messages are numbered from 2^63, and have [other values](super::inbound_records).
 
@@ -17,9 +19,10 @@ use mainstem_broker::{Message, MessageProperties, QoS};
 use mainstem_broker_core::codec::{Reader, Writer};
 use mainstem_record::EncodedRecord;
 
-use crate::outbox::{Body, Outgoing, Record, Source};
+use crate::outbox::{Body, Cause, Outgoing, Record, Source};
 
 const FORMAT: u8 = 1;
+const UNFIT_FORMAT: u8 = 3;
 pub(super) const FIRST_INBOUND_NUMBER: u64 = 1 << 63;
 
 /// The identity of a message among all links that have had the same name.
@@ -51,10 +54,10 @@ impl Key {
     }
 }
 
-pub(super) fn encode(record: &Outgoing, reason: &str) -> Bytes {
-    let mut writer = Writer::new(FORMAT);
+pub(super) fn encode(record: &Outgoing, cause: &Cause) -> Bytes {
+    let mut writer = Writer::new(cause.flaw.map_or(FORMAT, |_| UNFIT_FORMAT));
     let source = &record.source;
-    writer.text(reason).text(&source.topic);
+    writer.text(&cause.reason).text(&source.topic);
     writer.partition(source.partition).offset(source.offset);
     writer.i64(record.stored_timestamp_ms());
 
@@ -81,7 +84,8 @@ pub(super) fn encode(record: &Outgoing, reason: &str) -> Bytes {
 
 /// Decodes the message with the number `number`, and the reason for setting the message aside.
 pub(super) fn decode(number: u64, value: &[u8]) -> Option<(Outgoing, &str)> {
-    let mut reader = Reader::versioned(value, FORMAT)?;
+    let is_unfit = value.first() == Some(&UNFIT_FORMAT);
+    let mut reader = Reader::versioned(value, if is_unfit { UNFIT_FORMAT } else { FORMAT })?;
     let owned = |reader: &mut Reader<'_>| reader.bytes().map(Bytes::copy_from_slice);
     let reason = reader.text()?;
     let source = Source {
@@ -114,6 +118,7 @@ pub(super) fn decode(number: u64, value: &[u8]) -> Option<(Outgoing, &str)> {
         timestamp_ms,
         body,
         set_aside_as: Some(number),
+        is_unfit,
     };
     Some((record, reason))
 }

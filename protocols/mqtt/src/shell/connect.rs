@@ -602,7 +602,9 @@ fn connack_properties(
     }
     if entered.link.is_some() {
         link::add_handshake(&mut block, ClockReading::now(&context.env));
-        link::add_run(&mut block, &context.broker.image());
+        let image = context.broker.image();
+        link::add_run(&mut block, &image);
+        link::Restored::of(&image, &connected.session).add_to(&mut block);
     }
 
     if explicit {

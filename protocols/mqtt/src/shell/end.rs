@@ -241,8 +241,13 @@ impl End {
                 publish_will,
                 session_expiry_s,
             }),
+            // A new password takes no right from the user, whose device is offline all the same.
+            Self::Revoked(revocation) => Some(Leave {
+                publish_will: revocation == Revocation::PasswordChanged,
+                session_expiry_s: None,
+            }),
             _ => Some(Leave {
-                publish_will: !matches!(self, Self::Revoked(_)),
+                publish_will: true,
                 session_expiry_s: None,
             }),
         }
@@ -502,17 +507,17 @@ mod tests {
     }
 
     #[test]
-    fn a_revocation_drops_the_will() {
-        for end in [
-            Revocation::Removed,
-            Revocation::Banned,
-            Revocation::Certificate,
-            Revocation::PasswordChanged,
-        ]
-        .map(End::Revoked)
-        {
+    fn a_revocation_drops_the_will_unless_it_is_a_new_password() {
+        for (revocation, publishes_will) in [
+            (Revocation::Removed, false),
+            (Revocation::Banned, false),
+            (Revocation::Certificate, false),
+            (Revocation::PasswordChanged, true),
+        ] {
+            let end = End::Revoked(revocation);
             assert_eq!(end.reason(), Some(ReasonCode(0x87)));
-            assert!(!end.leave().expect("the session is ours").publish_will);
+            let leave = end.leave().expect("the session is ours");
+            assert_eq!(leave.publish_will, publishes_will);
         }
         assert_eq!(End::TokenExpired.reason(), Some(ReasonCode(0xA0)));
     }

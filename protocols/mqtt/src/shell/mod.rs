@@ -147,7 +147,7 @@ fn start_pacer(env: &Env, config: &Config) -> Option<Pacer> {
         tracing::warn!(%error, "failed to set up mqtt.linger.ms: every packet is read at once");
         None
     })?;
-    if config.configured_value_of("mqtt.linger.ms").is_none() {
+    if !config.is_set("mqtt.linger.ms") {
         pacer.follow_load();
     }
     Some(pacer)
@@ -215,10 +215,7 @@ impl MqttProtocol {
                 .cluster
                 .listen_address()
                 .map(|_| std::time::Duration::from_millis(deps.config.cluster.session_timeout_ms)),
-            stall_follows_keep_alive: deps
-                .config
-                .configured_value_of("mqtt.write.stall.ms")
-                .is_none(),
+            stall_follows_keep_alive: !deps.config.is_set("mqtt.write.stall.ms"),
             connect_bytes_max: wire(connect_bytes_max.min(packet_bytes_max)),
             packet_bytes_max: wire(packet_bytes_max),
             pacer: start_pacer(&deps.env, &deps.config),

@@ -29,7 +29,7 @@ use std::{collections::VecDeque, io, sync::Arc};
 
 use mainstem_record::{BatchError, BatchHeader, Offset, SegmentId, TimestampMs};
 
-pub use self::thin::Thinned;
+pub use self::thin::{Expendable, Thinned};
 use self::{
     aborted::Aborted,
     filter::{Filter, FilterOptions, FilteredBatch, NewestBatches},

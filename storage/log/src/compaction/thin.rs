@@ -14,7 +14,18 @@ use super::{
     run, state_after,
     walk::{SourceSegment, Step, Visit, Walk},
 };
-use crate::partition::{Tools, shared::SharedPartition, spec::SegmentSpec};
+use crate::{
+    QOS_0_HEADER,
+    partition::{Tools, shared::SharedPartition, spec::SegmentSpec},
+};
+
+/// The records that thinning removes. A later variant includes the earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Expendable {
+    Qos0,
+    /// Also a link's copies of QoS 0 messages, which are stored at a higher QoS.
+    CopiesOfQos0,
+}
 
 /// The result that thinning a segment would have.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -31,6 +42,7 @@ pub struct Thinned {
 /// A pass over the batches, which writes the remaining ones if it has an output.
 struct Thinning {
     output: Option<Output>,
+    expendable: Expendable,
     removed_bytes_max: u64,
     decompressed_bytes_max: usize,
     /// The end of the last segment.
@@ -38,9 +50,13 @@ struct Thinning {
     result: Thinned,
 }
 
-fn is_qos_0(record: &RecordView<'_>) -> bool {
-    const QOS_MASK: u8 = 0b11 << MQTT_QOS_SHIFT;
-    record.attributes & QOS_MASK == 0
+impl Expendable {
+    fn covers(self, record: &RecordView<'_>) -> bool {
+        const QOS_MASK: u8 = 0b11 << MQTT_QOS_SHIFT;
+        record.attributes & QOS_MASK == 0
+            || (self == Self::CopiesOfQos0
+                && record.headers.last(QOS_0_HEADER.as_bytes()).is_some())
+    }
 }
 
 /// Returns `None` unless all segments are sealed and stored here.
@@ -54,12 +70,13 @@ pub(crate) async fn measure_thinning(
     shared: &SharedPartition,
     tools: &Tools,
     segment: SegmentId,
+    expendable: Expendable,
     removed_bytes_max: u64,
 ) -> Result<Option<Thinned>, CompactError> {
     let Some(group) = sources(shared, &[segment]) else {
         return Ok(None);
     };
-    let done = Thinning::run(shared, tools, group, removed_bytes_max, None).await?;
+    let done = Thinning::run(shared, tools, group, expendable, removed_bytes_max, None).await?;
     Ok(Some(done.result))
 }
 
@@ -69,6 +86,7 @@ pub(crate) async fn thin(
     tools: &Tools,
     old: &[SegmentId],
     id: SegmentId,
+    expendable: Expendable,
     removed_bytes_max: u64,
 ) -> Result<Option<Replacement>, CompactError> {
     let group = sources(shared, old).unwrap_or_default();
@@ -92,6 +110,7 @@ pub(crate) async fn thin(
         shared,
         tools,
         group.clone(),
+        expendable,
         removed_bytes_max,
         Some(output),
     )
@@ -110,11 +129,13 @@ impl Thinning {
         shared: &SharedPartition,
         tools: &Tools,
         group: Arc<[SourceSegment]>,
+        expendable: Expendable,
         removed_bytes_max: u64,
         output: Option<Output>,
     ) -> Result<Self, CompactError> {
         let mut pass = Self {
             output,
+            expendable,
             removed_bytes_max,
             decompressed_bytes_max: tools.options.decompressed_bytes_max,
             end: group.last().map_or(Offset::ZERO, |last| last.end),
@@ -171,7 +192,7 @@ impl Thinning {
         let mut has_qos_0 = false;
         for record in records(batch, self.decompressed_bytes_max)?.iter() {
             match record? {
-                record if is_qos_0(&record) => has_qos_0 = true,
+                record if self.expendable.covers(&record) => has_qos_0 = true,
                 record => kept.push(&record),
             }
         }

@@ -27,6 +27,10 @@ pub const BURST_BYTES_MAX: usize = 64 << 10;
 /// arrival. The bit is not stored, because some Kafka clients fail on it.
 pub const BACKDATE_BIT: u8 = 1 << 2;
 
+/// The bit of an append's attributes that says that its client sends little, from feature level 9. Such
+/// an append needs [fewer free bytes](crate::Partition::require_free_bytes). The bit is not stored.
+pub const QUIET_BIT: u8 = 1 << 1;
+
 /// One append.
 #[derive(Debug)]
 pub enum Append {

@@ -221,11 +221,15 @@ impl Partition {
     }
 
     /// Rejects the appends of clients with [`AppendError::NoSpace`] unless more than `bytes` are
-    /// free. 0 ends the restriction, and `u64::MAX` rejects them all. A leader's batches and the
-    /// broker's own records, such as transaction markers, are not affected.
-    pub fn require_free_bytes(&self, bytes: u64) {
-        let required = &self.inner.shared.required_free_bytes;
-        required.store(bytes, Ordering::Relaxed);
+    /// free, or `quiet_bytes` for an append with [`crate::QUIET_BIT`]. 0 ends the restriction, and
+    /// `u64::MAX` rejects them all. A leader's batches and the broker's own records, such as
+    /// transaction markers, are not affected.
+    pub fn require_free_bytes(&self, bytes: u64, quiet_bytes: u64) {
+        let shared = &self.inner.shared;
+        shared.required_free_bytes.store(bytes, Ordering::Relaxed);
+        shared
+            .quiet_free_bytes
+            .store(quiet_bytes, Ordering::Relaxed);
     }
 
     /// Reads whole batches of one segment: from memory on the calling task if possible, otherwise

@@ -67,6 +67,7 @@ pub(crate) struct SharedPartition {
     pub(crate) is_tiered: AtomicBool,
     /// See [`crate::Partition::require_free_bytes`].
     pub(crate) required_free_bytes: AtomicU64,
+    pub(crate) quiet_free_bytes: AtomicU64,
     pub(crate) pause: Pause,
     /// The number of truncations so far.
     pub(crate) cuts: AtomicU64,
@@ -128,6 +129,7 @@ impl SharedPartition {
             needs_producer_state: AtomicBool::new(false),
             is_tiered: AtomicBool::new(false),
             required_free_bytes: AtomicU64::new(0),
+            quiet_free_bytes: AtomicU64::new(0),
             pause: Pause::default(),
             cuts: AtomicU64::new(0),
             replaced: AtomicU64::new(0),

@@ -4,7 +4,7 @@ use mainstem_env::BoxFuture;
 use mainstem_record::SegmentId;
 
 use super::Partition;
-use crate::compaction::{self, CompactError, Replacement, Thinned};
+use crate::compaction::{self, CompactError, Expendable, Replacement, Thinned};
 
 impl Partition {
     /// Reads a segment, and returns what [`Partition::thin`] would make of it. Returns `None` if the
@@ -15,16 +15,17 @@ impl Partition {
     pub fn measure_thinning(
         &self,
         segment: SegmentId,
+        expendable: Expendable,
         bytes_max: u64,
     ) -> BoxFuture<'_, Result<Option<Thinned>, CompactError>> {
         let shared = &self.inner.shared;
         let tools = &self.inner.tools;
         Box::pin(compaction::measure_thinning(
-            shared, tools, segment, bytes_max,
+            shared, tools, segment, expendable, bytes_max,
         ))
     }
 
-    /// Rewrites the adjacent segments `old` as one, without as many of their oldest QoS 0 records
+    /// Rewrites the adjacent segments `old` as one, without as many of their oldest `expendable` records
     /// as fit in `bytes_max`. Returns `None` if a segment is not sealed and held here, or lacks its
     /// index file. Must not run during another rewrite of the partition.
     ///
@@ -34,10 +35,13 @@ impl Partition {
         &'a self,
         old: &'a [SegmentId],
         new: SegmentId,
+        expendable: Expendable,
         bytes_max: u64,
     ) -> BoxFuture<'a, Result<Option<Replacement>, CompactError>> {
         let shared = &self.inner.shared;
         let tools = &self.inner.tools;
-        Box::pin(compaction::thin(shared, tools, old, new, bytes_max))
+        Box::pin(compaction::thin(
+            shared, tools, old, new, expendable, bytes_max,
+        ))
     }
 }

@@ -155,6 +155,7 @@ fn new_leader_stores_no_publish_whose_claim_it_cannot_check() {
             meter: None,
             must_keep_retain: false,
             empty_is_tombstone: false,
+            is_quiet: false,
         };
         let other = Publish {
             topic: "t/other".into(),

@@ -9,11 +9,11 @@
 //! that stays too large is left to [`super::flood`]. If the operator has set the percentage, the
 //! other records are deleted once no record of QoS 0 is left.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use mainstem_config::Config;
 use mainstem_env::metric;
-use mainstem_log::Partition;
+use mainstem_log::{Expendable, Partition};
 use mainstem_metadata::{Topic, TopicOrigin};
 use mainstem_record::{PartitionId, SegmentId, TopicId};
 use parking_lot::Mutex;
@@ -42,8 +42,8 @@ pub(crate) struct DiskShare {
     deleted_bytes: IntCounter,
     /// The trims that the cleaner has yet to take.
     trims: Mutex<BTreeMap<PartitionId, ShareTrim>>,
-    /// The sealed segments of each topic that are known to have no QoS 0 record.
-    thinned: Mutex<BTreeMap<TopicId, BTreeSet<SegmentId>>>,
+    /// The records that the sealed segments of each topic are known to lack.
+    thinned: Mutex<BTreeMap<TopicId, BTreeMap<SegmentId, Expendable>>>,
 }
 
 /// A request to remove the first batches of a partition's oldest segment.
@@ -272,11 +272,20 @@ impl DiskShare {
             .iter()
             .flat_map(Partition::segments)
             .map(|segment| segment.id);
-        let mut thinned = present.filter(|segment| known.contains(segment)).collect();
+        let mut thinned = present
+            .filter_map(|segment| Some((segment, *known.get(&segment)?)))
+            .collect();
+        // This cluster has acknowledged a link's copies, so it keeps them for as long as it can.
+        let expendable = if maintenance.floods.is_held(id) {
+            Expendable::CopiesOfQos0
+        } else {
+            Expendable::Qos0
+        };
         let mut thinner = Thinner {
             maintenance,
             share: self,
             thinned: &mut thinned,
+            expendable,
             target,
         };
         let (left, postponed) = thinner.run(partitions).await;

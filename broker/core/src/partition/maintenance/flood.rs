@@ -3,7 +3,8 @@
 //! The [disk share](super::disk_share) deletes no acknowledged record by default, so the topics that
 //! MQTT has created can outgrow it. If they exceed the share of a nearly full disk, the largest of
 //! them are **held**: their appends fail as on a full disk, and publishers wait. All other topics
-//! keep the rest of the disk.
+//! keep the rest of the disk. So do the [quiet](mainstem_log::QUIET_BIT) publishers of a held topic,
+//! until half of that rest is used.
 //!
 //! Each broker judges its own disk, as a leader and as a follower. It records its held topics in the
 //! metadata, where the leaders of its partitions find them.
@@ -25,7 +26,7 @@ use std::{
 
 use mainstem_admin_types::topic_text::TopicText;
 use mainstem_log::SegmentInfo;
-use mainstem_metadata::{Command, Image, PartitionRecord, Topic, TopicOrigin};
+use mainstem_metadata::{Command, FeatureLevel, Image, PartitionRecord, Topic, TopicOrigin};
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex, TopicId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -46,12 +47,26 @@ const MEASURED_FACTOR: u64 = 2;
 /// The holds that are in force on this node.
 #[derive(Default)]
 pub(super) struct Floods {
-    /// The topics that are held because of this node's disk.
-    own: watch::Sender<BTreeSet<TopicId>>,
+    own: watch::Sender<OwnHolds>,
     /// The topics with a local partition that is held because of any replica's disk.
     all: Mutex<BTreeSet<TopicId>>,
     /// Notified when retention by size and the disk share should not wait for their next turn.
     pub(super) sizes_due: Notify,
+}
+
+/// The holds because of this node's disk.
+#[derive(Clone, Default)]
+struct OwnHolds {
+    topics: BTreeSet<TopicId>,
+    /// Whether the quiet publishers of those topics wait too.
+    holds_quiet: bool,
+}
+
+/// The free bytes that the appends to a partition need.
+#[derive(Clone, Copy, Default)]
+struct Needs {
+    bytes: u64,
+    quiet_bytes: u64,
 }
 
 /// Checks this node's disk, and passes the holds of all replicas to the log.
@@ -87,7 +102,7 @@ pub(super) fn start(maintenance: &Arc<Maintenance>) {
 impl Maintenance {
     /// Describes each topic whose publishers wait because of this node's disk, with the remedy.
     pub fn describe_held_topics(&self) -> Vec<TopicText> {
-        let held = self.floods.own.borrow().clone();
+        let held = self.floods.own.borrow().topics.clone();
         let names = names_of(&self.node.image(), &held);
 
         let describe = |name: &String| {
@@ -159,16 +174,23 @@ async fn report_holds(maintenance: Arc<Maintenance>) {
 
     let reporting = async {
         while checks.changed().await.is_ok() {
-            let topics = checks.borrow_and_update().clone();
+            let own = checks.borrow_and_update().clone();
             let member = node.me();
             let image = node.image();
+            let holds_quiet = own.holds_quiet && image.feature_level >= FeatureLevel::V9;
             let recorded = image.brokers.get(&member.broker);
             let is_wanted = image.brokers.len() > 1
                 && image.is_current(member)
-                && recorded.is_some_and(|broker| broker.held_topics != topics);
+                && recorded.is_some_and(|broker| {
+                    broker.held_topics != own.topics || broker.holds_quiet != holds_quiet
+                });
             drop(image);
 
-            let command = Command::SetHeldTopics { member, topics };
+            let command = Command::SetHeldTopics {
+                member,
+                topics: own.topics,
+                holds_quiet,
+            };
             if is_wanted && let Err(error) = node.metadata.propose(command).await {
                 tracing::debug!(%error, "failed to record the held topics; will retry");
             }
@@ -254,7 +276,7 @@ impl FloodGuard {
             (space.total / NEARLY_FULL_PART).max(reserve.saturating_mul(NEARLY_FULL_RESERVES));
 
         let image = node.image();
-        let before = self.maintenance.floods.own.borrow().clone();
+        let before = self.maintenance.floods.own.borrow().topics.clone();
         let is_roomy = space.available / MEASURED_FACTOR >= self.nearly_full_bytes;
         self.largest = if is_roomy || image.is_restoring() {
             BTreeSet::new()
@@ -277,7 +299,15 @@ impl FloodGuard {
         if held != before {
             self.announce(&image, &before, &held, space.available);
         }
-        self.maintenance.floods.own.send_replace(held);
+        self.maintenance.floods.own.send_replace(OwnHolds {
+            holds_quiet: !held.is_empty() && space.available <= self.quiet_bytes(),
+            topics: held,
+        });
+    }
+
+    /// Returns the free bytes from which the quiet publishers of a held topic wait too.
+    fn quiet_bytes(&self) -> u64 {
+        self.nearly_full_bytes / 2
     }
 
     /// Returns the topics that keep the others from fitting into `budget` on this disk, and that
@@ -381,32 +411,46 @@ impl FloodGuard {
         let image = node.image();
         let me = node.node_id();
 
-        let mut needs = BTreeMap::new();
-        let mut require = |topics: &BTreeSet<TopicId>, broker: BrokerId, free_bytes: u64| {
-            for topic in topics.iter().filter_map(|id| image.topic_by_id(*id)) {
-                needs.extend(written_to(topic, broker).map(|id| (id, free_bytes)));
+        let mut needs = BTreeMap::<PartitionId, Needs>::new();
+        let mut require = |topics: &BTreeSet<TopicId>, broker, bytes: u64, quiet_bytes: u64| {
+            let topics = topics.iter().filter_map(|id| image.topic_by_id(*id));
+            for id in topics.flat_map(|topic| written_to(topic, broker)) {
+                let needs = needs.entry(id).or_default();
+                needs.bytes = needs.bytes.max(bytes);
+                needs.quiet_bytes = needs.quiet_bytes.max(quiet_bytes);
             }
         };
-        require(&self.largest, me, self.nearly_full_bytes);
-        require(&floods.own.borrow(), me, u64::MAX);
+        require(
+            &self.largest,
+            me,
+            self.nearly_full_bytes,
+            self.quiet_bytes(),
+        );
+        require(
+            &floods.own.borrow().topics,
+            me,
+            u64::MAX,
+            self.quiet_bytes(),
+        );
         for broker in image.brokers.values() {
             if broker.id != me && !broker.fenced {
-                require(&broker.held_topics, broker.id, u64::MAX);
+                let quiet_bytes = if broker.holds_quiet { u64::MAX } else { 0 };
+                require(&broker.held_topics, broker.id, u64::MAX, quiet_bytes);
             }
         }
 
         let lifted = std::mem::replace(&mut self.restricted, needs.keys().copied().collect());
         for id in lifted {
-            needs.entry(id).or_insert(0);
+            needs.entry(id).or_default();
         }
 
         let mut held = BTreeSet::new();
-        for (id, free_bytes) in needs {
+        for (id, Needs { bytes, quiet_bytes }) in needs {
             let Some(partition) = node.log.partition(id) else {
                 continue;
             };
-            partition.require_free_bytes(free_bytes);
-            if free_bytes == u64::MAX {
+            partition.require_free_bytes(bytes, quiet_bytes);
+            if bytes == u64::MAX {
                 held.insert(id.topic);
             }
         }

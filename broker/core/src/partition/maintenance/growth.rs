@@ -1,6 +1,6 @@
 //! Raises the replication factor of topics as brokers join the cluster. The first node of a cluster
 //! creates internal and automatic topics while alone, so those topics start with too few replicas.
-//! Topics that an admin request has created keep their replication factor.
+//! A topic that was created with a replication factor keeps it.
 //!
 //! A topic that has three or more replicas, for whatever reason, also gets the broker's choice of
 //! `min.insync.replicas`. The metadata's own default is 1, and must stay so, because every release
@@ -22,15 +22,16 @@ use crate::{
 /// changes with every segment.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the topics that should have `wanted` replicas and have fewer. Topics of admin requests
-/// are excluded, because the request may have asked for fewer replicas. `fixed` is true if the
-/// configuration sets the replication factor of automatically created topics.
+/// Returns the topics that should have `wanted` replicas and have fewer. `fixed` is true if the
+/// configuration sets the default replication factor.
 fn outgrown(image: &Image, wanted: i16, fixed: bool) -> Vec<Arc<Topic>> {
     let is_outgrown = |topic: &Topic| {
         let grows = match topic.origin {
             TopicOrigin::Internal => true,
             TopicOrigin::AutoCreated | TopicOrigin::Mqtt | TopicOrigin::DeadLetters => !fixed,
-            TopicOrigin::Admin => false,
+            TopicOrigin::Admin => {
+                !fixed && topic.layers.as_ref().is_some_and(|layers| layers.grows)
+            }
         };
         let is_assigned = || {
             topic

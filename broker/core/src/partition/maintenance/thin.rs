@@ -1,11 +1,12 @@
 //! Removes a topic's QoS 0 records, oldest first, before the disk share takes any other record.
 //!
 //! A segment normally loses all its QoS 0 records at once, so only its other records are written
-//! again, and only once. A segment without other records is deleted if it is the oldest one.
+//! again, and only once. A segment without other records becomes an empty one. Deleting it would
+//! move the log's start, which resets a consumer, and makes it skip the acknowledged records behind.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use mainstem_log::{CompactError, Partition, SegmentInfo};
+use mainstem_log::{CompactError, Expendable, Partition, SegmentInfo};
 use mainstem_metadata::{Command, InnerGaps, ThinnedRange};
 use mainstem_record::{PartitionId, SegmentId, UNCLEAN_GAP};
 
@@ -29,8 +30,9 @@ const ROLLED_PART: u64 = 8;
 pub(super) struct Thinner<'a> {
     pub(super) maintenance: &'a Maintenance,
     pub(super) share: &'a DiskShare,
-    /// The sealed segments that are known to have no QoS 0 record.
-    pub(super) thinned: &'a mut BTreeSet<SegmentId>,
+    /// The records that each sealed segment is known to lack.
+    pub(super) thinned: &'a mut BTreeMap<SegmentId, Expendable>,
+    pub(super) expendable: Expendable,
     /// The size in bytes to which the topic should shrink.
     pub(super) target: u64,
 }
@@ -65,7 +67,7 @@ impl Thinner<'_> {
         let mut size: u64 = segments.iter().map(|(.., segment)| segment.bytes).sum();
         let mut postponed = 0;
         for (_, partition, segment) in segments {
-            let is_due = size > self.target && !self.thinned.contains(&segment.id);
+            let is_due = size > self.target && !self.is_thinned(segment.id);
             if is_due && !self.is_member(partition) {
                 return (0, 0);
             }
@@ -101,6 +103,10 @@ impl Thinner<'_> {
             return (0, 0);
         }
         (size.saturating_sub(postponed), postponed)
+    }
+
+    fn is_thinned(&self, segment: SegmentId) -> bool {
+        self.thinned.get(&segment) >= Some(&self.expendable)
     }
 
     /// Returns the size above which an active segment is rolled. `is_due` is true if the topic cannot
@@ -139,19 +145,17 @@ impl Thinner<'_> {
         let Some((index, end)) = index.and_then(|index| Some((index, chain[index].end?))) else {
             return Ok(Outcome::Postponed);
         };
-        let Some(measured) = partition.measure_thinning(segment, bytes_max).await? else {
+        let measured = partition.measure_thinning(segment, self.expendable, bytes_max);
+        let Some(measured) = measured.await? else {
             return Ok(Outcome::Postponed);
         };
 
         let mut result = segment;
-        if index == 0 && measured.kept_bytes == 0 {
-            if !self.is_member(partition) || !maintenance.delete_below(partition, end).await {
-                return Ok(Outcome::Postponed);
-            }
-        } else if measured.removed_bytes > 0 {
+        if measured.removed_bytes > 0 {
             let replaceable = maintenance.node.replication.replaceable(id);
-            // Half of the room is left for other writers.
-            let has_room = measured.kept_bytes < maintenance.room_for_trim()? / 2;
+            // Half of the room is left for other writers. An empty segment is always worth a try.
+            let has_room =
+                measured.kept_bytes == 0 || measured.kept_bytes < maintenance.room_for_trim()? / 2;
             if !has_room
                 || !replaceable.contains(&segment)
                 || !maintenance.partitions.release_below(id, end).await
@@ -161,7 +165,7 @@ impl Thinner<'_> {
 
             let merged = chain[..index].last().filter(|previous| {
                 replaceable.contains(&previous.id)
-                    && self.thinned.contains(&previous.id)
+                    && self.is_thinned(previous.id)
                     && may_merge(previous, &chain[index], measured.removed_bytes)
             });
             let old: Vec<_> = merged
@@ -185,9 +189,6 @@ impl Thinner<'_> {
                 records: earlier + measured.kept_records,
             };
             self.correct_counts(id, range).await;
-        }
-
-        if measured.removed_bytes > 0 {
             self.share
                 .report_qos_0(maintenance, partition, measured.removed_bytes);
         }
@@ -195,7 +196,7 @@ impl Thinner<'_> {
         if measured.stopped_at.is_some() {
             return Ok(Outcome::Partial);
         }
-        self.thinned.insert(result);
+        self.thinned.insert(result, self.expendable);
         Ok(Outcome::Whole(measured.removed_bytes))
     }
 
@@ -208,7 +209,7 @@ impl Thinner<'_> {
         bytes_max: u64,
     ) -> Result<bool, CompactError> {
         let before = self.maintenance.node.image();
-        let Some(done) = partition.thin(old, new, bytes_max).await? else {
+        let Some(done) = partition.thin(old, new, self.expendable, bytes_max).await? else {
             return Ok(false);
         };
         if !self.is_member(partition) {

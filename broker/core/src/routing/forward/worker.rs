@@ -12,6 +12,8 @@ use std::{
 };
 
 use mainstem_log::{Ack, AppendChain, AppendError};
+use mainstem_metadata::Image;
+use mainstem_record::PartitionId;
 
 use super::{Forwarder, QueuedAppend, local::LocalPipeline, remote::OutgoingPipeline};
 use crate::routing::{Enqueued, Leader, Routing};
@@ -55,6 +57,19 @@ pub(super) enum WorkerStep {
     /// Retries after a pause.
     Pause,
     End,
+}
+
+/// Whether a broker that stores the partition's new records holds its topic.
+fn is_held(image: &Image, id: PartitionId) -> bool {
+    let Some(active) = image.partition(id).and_then(|record| record.active()) else {
+        return false;
+    };
+
+    active
+        .replicas
+        .iter()
+        .filter_map(|replica| image.brokers.get(replica))
+        .any(|broker| !broker.fenced && broker.held_topics.contains(&id.topic))
 }
 
 // === impl ForwardWorker ===
@@ -190,6 +205,7 @@ impl ForwardWorker {
     /// Puts queued appends in flight, as far as the order allows.
     async fn dispatch(&mut self) -> WorkerStep {
         self.take_inbox();
+        self.shed_floods();
         if self.queue.is_empty() {
             return WorkerStep::Wait(None);
         }
@@ -304,6 +320,26 @@ impl ForwardWorker {
             self.fail_all(error);
         }
         WorkerStep::Pause
+    }
+
+    /// Fails the appends that a held partition would reject, since each of them would fail the quiet
+    /// clients' appends behind it. Later appends of the same chains fail too.
+    fn shed_floods(&mut self) {
+        if self.queue.is_empty() || !is_held(&self.routing.node.image(), self.forwarder.id) {
+            return;
+        }
+
+        // The lock is held until the chains of all failed appends are broken.
+        let mut inbox = self.forwarder.inbox.lock();
+        self.queue.append(&mut inbox.appends);
+        for queued in std::mem::take(&mut self.queue) {
+            let failure = queued.chain.as_ref().and_then(AppendChain::failure);
+            if queued.item.payload.is_quiet() && failure.is_none() {
+                self.queue.push_back(queued);
+            } else {
+                queued.answer(Err(AppendError::NoSpace));
+            }
+        }
     }
 
     /// Fails the unacknowledged appends, which do not wait for a log that accepts no appends.

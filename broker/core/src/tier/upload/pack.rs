@@ -111,7 +111,7 @@ impl UploadWorker {
             return Err(Ok(NextRun::Round));
         }
 
-        let mut untiered: Vec<_> = view.record.untiered().take(SEGMENTS_MAX).collect();
+        let mut untiered = self.past_copy_lag(view);
         let Some(first) = untiered.first().copied() else {
             return Err(Ok(NextRun::Round));
         };
@@ -131,6 +131,23 @@ impl UploadWorker {
             // Repair copies a missing segment to the leader.
             UploadPlan::Blocked => Err(Ok(NextRun::Soon)),
         }
+    }
+
+    /// Returns the oldest untiered segments that the topic's copy lag does not hold back. It holds
+    /// back no segment that local retention wants to drop.
+    fn past_copy_lag<'a>(&self, view: &'a PartitionView) -> Vec<&'a SegmentRecord> {
+        let local = view.partition.segments();
+        let unwanted = self.last_unwanted(view).map(|span| span.base);
+        let now_ms = self.tiering.node.env.wall_ms();
+
+        let has_passed = |segment: &&SegmentRecord| {
+            let later = &local[local.partition_point(|info| info.base <= segment.base)..];
+            let age_ms = sealed_ms(later).map_or(0, |sealed_ms| now_ms.abs_diff(sealed_ms));
+            let newer_bytes = later.iter().map(|info| info.bytes).sum();
+            Some(segment.base) <= unwanted || view.config.has_copy_lag_passed(age_ms, newer_bytes)
+        };
+        let untiered = view.record.untiered().take(SEGMENTS_MAX);
+        untiered.take_while(has_passed).collect()
     }
 
     fn waiting(&self, view: &PartitionView, untiered: &[&SegmentRecord]) -> Vec<UntieredSegment> {

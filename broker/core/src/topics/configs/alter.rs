@@ -20,7 +20,7 @@ use crate::{
     error_code::ErrorCode,
     partition::maintenance::disk_share,
     rights::{Permit, op},
-    topics::{TopicError, check_name},
+    topics::{TopicError, check_name, mqtt},
 };
 
 const CLEANUP_POLICY: &str = "cleanup.policy";
@@ -189,6 +189,12 @@ impl ConfigAdmin {
         if let Some((name, value)) = disk_share::exemption(&self.partitions, &topic, &set, &after) {
             layers.chosen.entry(name).or_insert(value);
         }
+        let before = self.partitions.topic_config(&topic);
+        let after = self.partitions.resolve_topic_config(&after, topic.internal);
+        layers
+            .chosen
+            .extend(mqtt::choice_to_stay_open(image, &topic, &before, &after));
+
         let topic = topic.id;
         let command = Command::AlterTopicConfigs { topic, set, delete };
         Ok(command.with_choices(layers.chosen, image.feature_level))

@@ -71,6 +71,7 @@ impl Connections {
             let entry = Box::pin(self.lifecycle.acquire(
                 &caller,
                 user.as_ref(),
+                request.session_expiry_s > 0,
                 &mut queued,
                 &mut displacement,
             ))
@@ -140,7 +141,7 @@ impl Connections {
     ) -> Result<(), ConnectError> {
         self.wills.unpublished.wait(&self.core.env).await;
         queued.follow_earlier().await?;
-        if self.sessions.lacks_room_for(client_id) {
+        if request.session_expiry_s > 0 && self.sessions.lacks_room_for(client_id) {
             Box::pin(self.sessions.wait_for_room()).await;
         }
 

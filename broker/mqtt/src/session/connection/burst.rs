@@ -54,6 +54,7 @@ impl Session {
         } else {
             1
         };
+        self.mark_if_quiet(&mut append, &first.topic);
         let enqueued = publisher.send_retained(access, append, retained, Some(&self.entry));
         (count, enqueued.await)
     }
@@ -85,6 +86,7 @@ impl Session {
         if count_max == 1
             || sparkplug::is_birth(&first.topic)
             || record.size_bytes() >= BURST_BYTES_MAX
+            || self.is_judged_by_topic(timestamp.0)
         {
             return 1;
         }

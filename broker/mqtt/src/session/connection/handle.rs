@@ -11,6 +11,7 @@ use mainstem_broker_mapping::{QoS, User};
 use mainstem_broker_mqtt_base::{Publish, PublishError, SubscribeFilter};
 use mainstem_broker_security::MqttRights;
 use mainstem_env::BoxFuture;
+use mainstem_metadata::FeatureLevel;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{RwLock, mpsc};
 
@@ -18,6 +19,7 @@ use super::{Connections, events::SessionEvent, qos2::QueuedQos2, route_memo::Rou
 use crate::{
     limits::APPLY_WAIT,
     mount::MountPoint,
+    publish::quiet::PublishRate,
     session::{
         inbox::{
             BacklogLimits,
@@ -93,6 +95,11 @@ impl Session {
             let has_login_rights = state.caller().login_rights.is_some();
             (state.pending(), state.user().cloned(), has_login_rights)
         };
+
+        let core = &connections.core;
+        let marks_quiet = core.image().feature_level >= FeatureLevel::V9;
+        let rate = marks_quiet.then(|| PublishRate::new(core.env.wall_ms()));
+
         Self {
             user,
             mount_point,
@@ -101,7 +108,7 @@ impl Session {
             appends: OnceLock::new(),
             earlier,
             confirmed_stall: AtomicU64::new(connections.sessions.last_stall()),
-            counters: Arc::new(ConnectionCounters::new(connections.core.env.now())),
+            counters: Arc::new(ConnectionCounters::new(core.env.now(), rate)),
             connections,
             entry,
             epoch,

@@ -150,6 +150,7 @@ impl Session {
                     Some(_) if rest.len() == 0 => 1,
                     _ => self.join_burst(&mut append, publish, &destination, rest, None),
                 };
+                self.mark_if_quiet(&mut append, &publish.topic);
                 let publisher = &self.connections.publisher;
                 let enqueued = publisher.enqueue(&partition, append, candidate, Some(&self.entry));
                 (count, enqueued.await)

@@ -7,6 +7,7 @@ mod burst;
 mod catch_up;
 pub(crate) mod events;
 mod failures;
+mod flood;
 pub(crate) mod handle;
 pub(crate) mod import;
 mod inbound;

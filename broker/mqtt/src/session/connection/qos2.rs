@@ -109,6 +109,7 @@ impl Session {
             .await
             .inspect_err(|_| self.abandon_attempt(packet_id, attempt))?;
         self.mark_unhurried(&mut append);
+        self.mark_if_quiet(&mut append, &publish.topic);
 
         // 5. Enqueue, behind the intent.
         let stored = InboundRef {

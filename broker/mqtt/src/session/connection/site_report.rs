@@ -32,4 +32,21 @@ impl Session {
         reports.enqueue(&self.entry);
         Ok(())
     }
+
+    /// Returns the bookmark of the site's last stored report, by which its link finds what a restore of
+    /// this cluster has lost.
+    pub fn site_bookmark(&self) -> Option<String> {
+        let client = self.client_id();
+        let known = self
+            .connections
+            .sessions
+            .owners
+            .part_of(client)
+            .known
+            .lock();
+        let stored = known.session(client)?.site_report()?.to_vec();
+        drop(known);
+
+        SiteReport::parse(SiteRecord::decode(&stored)?.json)?.bookmark
+    }
 }

@@ -11,6 +11,7 @@
 use std::{collections::BinaryHeap, ops::Bound, sync::Arc, time::Duration};
 
 use mainstem_config::DORMANT_AFTER_MS;
+use mainstem_metadata::FeatureLevel;
 
 use super::Keeper;
 use crate::{
@@ -52,14 +53,15 @@ impl Keeper {
 
             let wanted = count - limit.sessions_max + limit.sessions_max.div_ceil(ROOM_PART);
             let wanted = wanted.min(ROUND_SESSIONS_MAX);
+            let from_ms = self.may_end_from_ms(count);
 
-            let mut oldest = self.oldest_dormant(wanted, Among::Cluster).await;
+            let mut oldest = self.oldest_dormant(wanted, Among::Cluster, from_ms).await;
             // The same oldest session after a while means that its keeper does not end it.
             if oldest.first() != first.as_ref() {
                 first = oldest.first().cloned();
                 first_found_at = env.now();
             } else if first.is_some() && env.now() >= first_found_at + OTHERS_WAIT {
-                oldest = self.oldest_dormant(wanted, Among::KeptHere).await;
+                oldest = self.oldest_dormant(wanted, Among::KeptHere, from_ms).await;
             }
             limit.set_exhausted(oldest.is_empty());
 
@@ -74,9 +76,22 @@ impl Keeper {
         }
     }
 
-    /// Returns the client ids of at most `count` dormant sessions, beginning with the one
-    /// that has been offline longest.
-    async fn oldest_dormant(&self, count: usize, among: Among) -> Vec<Arc<str>> {
+    /// Returns the time from which a session must have gone offline to end, while there are `count`
+    /// sessions. An upgrade has lowered the default limit, and that must end no session stored before.
+    fn may_end_from_ms(&self, count: usize) -> i64 {
+        let image = self.core.image();
+        if count >= self.sessions.limit.former_sessions_max {
+            i64::MIN
+        } else if image.feature_level < FeatureLevel::V9 {
+            i64::MAX
+        } else {
+            image.level_9_since_ms.unwrap_or(i64::MIN)
+        }
+    }
+
+    /// Returns the client ids of at most `count` dormant sessions that went offline at `from_ms` or
+    /// later, beginning with the one that has been offline longest.
+    async fn oldest_dormant(&self, count: usize, among: Among, from_ms: i64) -> Vec<Arc<str>> {
         let time = self.core.env.deletion_timeline();
         // The ages are negated, so that the youngest session is on top.
         let mut oldest = BinaryHeap::new();
@@ -91,7 +106,7 @@ impl Keeper {
                     let since_ms = stored.offline_since_ms();
                     let age_ms = since_ms.map_or(0, |since_ms| time.age_ms(since_ms));
                     let is_included = among == Among::Cluster || keeping.keeps(stored);
-                    if age_ms > DORMANT_AFTER_MS && is_included {
+                    if age_ms > DORMANT_AFTER_MS && is_included && since_ms >= Some(from_ms) {
                         oldest.push((-age_ms, client.clone()));
                     }
                     if oldest.len() > count {

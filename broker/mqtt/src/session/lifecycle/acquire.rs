@@ -26,6 +26,7 @@ impl SessionLifecycle {
         self: &Arc<Self>,
         caller: &Caller,
         user: Option<&Arc<User>>,
+        is_persistent: bool,
         queued: &mut QueuedConnect<'_, '_>,
         displacement: &mut DisplacementAudit<'_>,
     ) -> Result<Arc<SessionEntry>, ConnectError> {
@@ -49,7 +50,7 @@ impl SessionLifecycle {
             if self.is_foreign(client, user.map(Arc::as_ref)).await? {
                 return Err(self.sessions.reject_foreign(caller));
             }
-            if self.sessions.lacks_room_for(client) {
+            if is_persistent && self.sessions.lacks_room_for(client) {
                 return Err(ConnectError::TooManySessions);
             }
             let known = self.sessions.owners.claim(client);

@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU8, AtomicU64, Ordering},
     },
     time::Duration,
@@ -12,6 +12,8 @@ use mainstem_admin_types::mqtt::Counters;
 use mainstem_env::Env;
 use mainstem_record::BrokerId;
 use serde::{Deserialize, Serialize};
+
+use crate::publish::quiet::{PublishRate, TopicRates};
 
 /// The number of publishes that must fail in a row before a connection that has had a sound publish
 /// counts as failing. Any other connection counts as failing from its first failure.
@@ -70,6 +72,10 @@ pub(crate) struct ConnectionCounters {
     /// The time of the last accepted publish on the same clock, or 0 before the first.
     published_ms: AtomicU64,
     pub(crate) failures: FailuresLeft,
+    /// `None` for a connection from below feature level 9, whose publishes are never marked as quiet.
+    pub(crate) rate: Option<PublishRate>,
+    /// Set once a link's publish has found no space.
+    pub(crate) topic_rates: OnceLock<Box<TopicRates>>,
 }
 
 /// The times from which a client's silence follows, over one or more of its connections. Both are
@@ -139,8 +145,9 @@ impl FailuresLeft {
 
 impl ConnectionCounters {
     /// Creates the counters of a connection that begins at the monotonic time `now`.
-    pub(crate) fn new(now: Duration) -> Self {
+    pub(crate) fn new(now: Duration, rate: Option<PublishRate>) -> Self {
         Self {
+            rate,
             began_ms: millis(now),
             ..Self::default()
         }

@@ -1,7 +1,8 @@
-//! The limit on the sessions in a node's memory, `mqtt.max.sessions`.
+//! The limit on persistent sessions, `mqtt.max.sessions`.
 //!
-//! Every node holds the stored sessions of the whole cluster, so all of those count. At the limit
-//! the keeper ends dormant sessions (`keeper/room.rs`), and a new session waits for that.
+//! Every node holds the stored sessions of the whole cluster in memory, so all of those count. At the
+//! limit the keeper ends dormant sessions (`keeper/room.rs`), and a new persistent session waits for
+//! that. A clean session ends with its connection, so the limit of connections bounds those.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -22,6 +23,8 @@ const ROOM_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) struct SessionLimit {
     pub(crate) sessions_max: usize,
+    /// See [`Config::former_sessions_max`].
+    pub(crate) former_sessions_max: usize,
     pub(crate) may_end_dormant: bool,
     last_count: AtomicUsize,
     /// True if the node is at the limit, and the keeper has found no session that may end.
@@ -34,6 +37,7 @@ impl SessionLimit {
     pub(super) fn new(config: &Config) -> Self {
         Self {
             sessions_max: config.mqtt.sessions_max,
+            former_sessions_max: config.former_sessions_max(),
             may_end_dormant: config.may_end_dormant_sessions(),
             last_count: AtomicUsize::new(0),
             is_exhausted: AtomicBool::new(false),
@@ -42,6 +46,11 @@ impl SessionLimit {
 
     pub(crate) fn set_exhausted(&self, is_exhausted: bool) {
         self.is_exhausted.store(is_exhausted, Ordering::Relaxed);
+    }
+
+    /// Whether the node is at the limit, and no session can end to make room.
+    pub(crate) fn rejects_new_sessions(&self) -> bool {
+        self.last_count.load(Ordering::Relaxed) >= self.sessions_max && !self.expects_room()
     }
 
     fn expects_room(&self) -> bool {
@@ -54,21 +63,15 @@ impl SessionLimit {
 impl Sessions {
     /// Counts the sessions for their limit.
     pub(crate) fn count_held(&self) -> usize {
-        let mut stored = 0;
-        let mut offline = 0;
-        for part in self.owners.parts() {
-            let table = &part.known.lock().table;
-            stored += table.session_count();
-            offline += table.session_count() - table.online();
-        }
-
-        // A clean session may have no records.
-        let count = stored.max(offline + self.online.len());
+        let parts = self.owners.parts().iter();
+        let count = parts
+            .map(|part| part.known.lock().table.persistent_count())
+            .sum();
         self.limit.last_count.store(count, Ordering::Relaxed);
         count
     }
 
-    /// Whether the client has no session, and the limit admits no new one.
+    /// Whether the client has no session, and the limit admits no new persistent one.
     pub(crate) fn lacks_room_for(&self, client: &str) -> bool {
         self.is_full() && !self.owners.has(client) && self.entries.get(client).is_none()
     }

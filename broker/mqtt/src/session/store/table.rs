@@ -46,6 +46,8 @@ pub(crate) struct SessionTable {
     /// The number of offline sessions in this partition of `__mqtt_sessions`, by the node that owns
     /// them. The key `None` counts the sessions without an ownership claim.
     offline: BTreeMap<Option<Member>, usize>,
+    /// The number of sessions that outlive their connections.
+    persistent: usize,
     vectors: BTreeMap<VectorId, Vector>,
     /// The client ids of the sessions that have a site's report.
     sites: BTreeSet<Arc<str>>,
@@ -72,6 +74,7 @@ pub(crate) struct StoredSession(RecordSet);
 struct Indexed {
     due: Option<i64>,
     is_offline: bool,
+    is_persistent: bool,
     owner: Option<Member>,
 }
 
@@ -146,6 +149,10 @@ impl SessionTable {
             self.due.remove(&(due, client.clone()));
         }
         self.due.extend(after.due.map(|due| (due, client)));
+
+        self.persistent += usize::from(after.is_persistent);
+        self.persistent -= usize::from(before.is_persistent);
+
         if after.is_offline {
             *self.offline.entry(after.owner).or_default() += 1;
         }
@@ -197,8 +204,8 @@ impl SessionTable {
         &self.sites
     }
 
-    pub(crate) fn session_count(&self) -> usize {
-        self.sessions.len()
+    pub(crate) fn persistent_count(&self) -> usize {
+        self.persistent
     }
 
     /// Returns the number of sessions in this partition that are not stored as offline.
@@ -354,6 +361,7 @@ impl StoredSession {
         Indexed {
             due,
             is_offline: since_ms.is_some(),
+            is_persistent: head.is_some_and(|head| head.expiry_s > 0),
             owner: self.claim().map(|claim| claim.owner),
         }
     }

@@ -28,7 +28,7 @@ use crate::{
     delivery::Deliverer,
     limits::{OVERDUE_WILL_PAUSE, RETRY_PAUSE, WILL_RETRY_FOR},
     metrics::MqttMetrics,
-    publish::{Publisher, Sender},
+    publish::{Publisher, Sender, quiet},
     rules::Rules,
     types::{ConnectError, Will},
 };
@@ -96,6 +96,7 @@ impl Wills {
             meter: None,
             must_keep_retain: false,
             empty_is_tombstone: true,
+            is_quiet: will.payload.len() <= quiet::FIRST_BYTES,
         };
         let mut turns = &self.will_turns;
         let mut pause = RETRY_PAUSE;

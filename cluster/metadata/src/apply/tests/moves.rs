@@ -12,7 +12,8 @@ use crate::{
 
 fn at_level(level: FeatureLevel) -> Log {
     let mut log = Log::with_broker();
-    log.apply(&Command::SetFeatureLevel { level }).expect("set");
+    log.apply(&Command::SetFeatureLevel { level, at_ms: None })
+        .expect("set");
     log
 }
 

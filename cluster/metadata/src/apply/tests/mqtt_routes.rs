@@ -14,7 +14,8 @@ use crate::{
 fn with_topic() -> Log {
     let mut log = Log::with_broker();
     let level = FeatureLevel::V2;
-    log.apply(&Command::SetFeatureLevel { level }).expect("set");
+    log.apply(&Command::SetFeatureLevel { level, at_ms: None })
+        .expect("set");
     log.create(1, 1).expect("create");
     log
 }
@@ -119,7 +120,8 @@ fn a_restore_puts_narrower_routes_in_front_and_keeps_their_ages() {
     ];
     let mut log = with_topic();
     let level = FeatureLevel::V3;
-    log.apply(&Command::SetFeatureLevel { level }).expect("set");
+    log.apply(&Command::SetFeatureLevel { level, at_ms: None })
+        .expect("set");
     for routes in [&own[..], &source[..]] {
         for (index, route, step) in restore_order(&log.image, routes) {
             if step == RestoreStep::Removal {
@@ -158,7 +160,8 @@ fn a_restore_puts_narrower_routes_in_front_and_keeps_their_ages() {
 fn a_restored_route_is_rejected_if_a_topic_was_created_since_its_check() {
     let mut log = with_topic();
     let level = FeatureLevel::V3;
-    log.apply(&Command::SetFeatureLevel { level }).expect("set");
+    log.apply(&Command::SetFeatureLevel { level, at_ms: None })
+        .expect("set");
     let change = RouteChange::Restore {
         expected: log.image.mqtt_routes.version(),
         route: Box::new(MqttRoute {
@@ -183,7 +186,8 @@ fn a_restored_route_outlives_another_topic_with_the_name_of_its_own() {
     for (offsets, is_kept) in [(TopicOffsets::new(), true), (ends(5), false)] {
         let mut log = with_topic();
         let (level, id) = (FeatureLevel::V3, partition(1, 0).topic);
-        log.apply(&Command::SetFeatureLevel { level }).expect("set");
+        log.apply(&Command::SetFeatureLevel { level, at_ms: None })
+            .expect("set");
         let change = RouteChange::Restore {
             expected: 0,
             route: Box::new(MqttRoute {

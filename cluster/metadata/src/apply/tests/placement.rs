@@ -12,7 +12,9 @@ use crate::{
 fn rolled<const N: usize>(next: [i32; N]) -> Cluster {
     let mut cluster = Cluster::two_of_three();
     let level = FeatureLevel::V2;
-    let raised = cluster.log.apply(&Command::SetFeatureLevel { level });
+    let raised = cluster
+        .log
+        .apply(&Command::SetFeatureLevel { level, at_ms: None });
     raised.expect("raised");
     roll(&mut cluster, 10, next);
     cluster
@@ -108,7 +110,9 @@ fn a_drained_broker_keeps_its_copy_until_another_has_one_and_cannot_return_once_
 fn a_corrupt_copy_counts_neither_for_a_release_nor_for_a_removal_until_it_is_repaired() {
     let mut cluster = rolled([1, 2, 4]);
     let level = FeatureLevel::V3;
-    let raised = cluster.log.apply(&Command::SetFeatureLevel { level });
+    let raised = cluster
+        .log
+        .apply(&Command::SetFeatureLevel { level, at_ms: None });
     raised.expect("raised");
     let copies = copy_of(&cluster, 4);
     assert_eq!(add(&mut cluster, copies), Ok(()));
@@ -133,7 +137,9 @@ fn a_corrupt_copy_counts_neither_for_a_release_nor_for_a_removal_until_it_is_rep
 fn a_corrupt_copy_does_not_survive_in_the_plan_of_a_recovery() {
     let mut cluster = rolled([1, 2, 4]);
     let level = FeatureLevel::V3;
-    let raised = cluster.log.apply(&Command::SetFeatureLevel { level });
+    let raised = cluster
+        .log
+        .apply(&Command::SetFeatureLevel { level, at_ms: None });
     raised.expect("raised");
     let copies = copy_of(&cluster, 1);
     let marked = cluster.log.apply(&Command::MarkCorrupt { copies });

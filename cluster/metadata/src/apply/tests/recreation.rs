@@ -6,7 +6,8 @@ use crate::{FeatureLevel, snapshot};
 /// Creates topic 1, rolls its second partition up to epoch 3, and replaces it by topic 2 of the same name.
 fn recreated(level: FeatureLevel) -> Log {
     let mut log = Log::with_broker();
-    log.apply(&Command::SetFeatureLevel { level }).expect("set");
+    log.apply(&Command::SetFeatureLevel { level, at_ms: None })
+        .expect("set");
     log.create(1, 2).expect("create");
     for _ in 0..3 {
         log.seal_now(partition(1, 1), 5);

@@ -21,7 +21,9 @@ const DONE: Result<Applied, ApplyError> = Ok(Applied::TierChanged);
 impl Cluster {
     pub(super) fn enable_tiering(&mut self) {
         let level = FeatureLevel::V2;
-        let raised = self.log.apply(&Command::SetFeatureLevel { level });
+        let raised = self
+            .log
+            .apply(&Command::SetFeatureLevel { level, at_ms: None });
         assert_eq!(raised, Ok(Applied::FeatureLevelSet));
         self.configure(&[ENABLE]).expect("enabled");
     }
@@ -400,7 +402,9 @@ fn from_level_3_a_segment_is_repacked_only_above_the_tier_end() {
     let excluded = Err(ApplyError::TieredAndCompacted);
     assert_eq!(replace(&mut cluster, 1, false), excluded);
     let level = FeatureLevel::V3;
-    let raised = cluster.log.apply(&Command::SetFeatureLevel { level });
+    let raised = cluster
+        .log
+        .apply(&Command::SetFeatureLevel { level, at_ms: None });
     assert_eq!(raised, Ok(Applied::FeatureLevelSet));
     assert_eq!(replace(&mut cluster, 1, true), excluded);
     assert_eq!(

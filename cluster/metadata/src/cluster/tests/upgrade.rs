@@ -61,7 +61,10 @@ async fn an_old_cluster_with_a_silent_member_rises_to_the_floor_and_no_further()
     assert_eq!(nodes[0].feature_level_holders().await, [BrokerId(3)]);
 
     let (required, current) = (FeatureLevel::LATEST, FeatureLevel::FLOOR);
-    let early = nodes[0].propose(Command::SetFeatureLevel { level: required });
+    let early = nodes[0].propose(Command::SetFeatureLevel {
+        level: required,
+        at_ms: None,
+    });
     let too_low = ApplyError::FeatureLevelTooLow { required, current };
     assert!(matches!(early.await, Err(ProposeError::Apply(error)) if error == too_low));
 

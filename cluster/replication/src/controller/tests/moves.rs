@@ -18,7 +18,7 @@ use crate::{
 fn three_brokers() -> (World, Healthy) {
     let mut world = World::new(3);
     let level = FeatureLevel::FLOOR;
-    let raised = world.apply(&Command::SetFeatureLevel { level });
+    let raised = world.apply(&Command::SetFeatureLevel { level, at_ms: None });
     raised.expect("raised");
 
     let healthy = (1..=3).map(|broker| (member(broker), Load::default()));

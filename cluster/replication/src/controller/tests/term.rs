@@ -64,7 +64,7 @@ fn report_fault(world: &mut World, broker: i32, fault: DiskFault) {
 
 fn report_disk(world: &mut World, broker: i32, disk: DiskState) {
     let level = FeatureLevel::FLOOR;
-    let raised = world.apply(&Command::SetFeatureLevel { level });
+    let raised = world.apply(&Command::SetFeatureLevel { level, at_ms: None });
     raised.expect("raised");
     let member = member(broker);
     let reported = world.apply(&Command::SetDiskState { member, disk });
@@ -98,7 +98,7 @@ fn a_leader_with_a_disk_fault_is_replaced_where_other_replicas_suffice() {
 
 fn sideline(world: &mut World, broker: i32) {
     let level = FeatureLevel::FLOOR;
-    let raised = world.apply(&Command::SetFeatureLevel { level });
+    let raised = world.apply(&Command::SetFeatureLevel { level, at_ms: None });
     raised.expect("raised");
     let peers = BTreeSet::from([BrokerId(3)]);
     let command = Command::SetSideline {
@@ -232,7 +232,7 @@ fn an_empty_broker_is_filled_early_once_three_others_hold_replicas() {
     for (holders, is_early) in [(&[1, 2, 3][..], true), (&[1, 2][..], false)] {
         let mut world = World::new(4);
         let level = FeatureLevel::FLOOR;
-        let raised = world.apply(&Command::SetFeatureLevel { level });
+        let raised = world.apply(&Command::SetFeatureLevel { level, at_ms: None });
         raised.expect("raised");
         world.create(1, 8, holders, 2);
         world.run(ms(2_500));

@@ -109,7 +109,7 @@ impl Driver {
         directory_life: Option<Incarnation>,
     ) {
         let level = FeatureLevel::FLOOR;
-        self.apply(&Command::SetFeatureLevel { level });
+        self.apply(&Command::SetFeatureLevel { level, at_ms: None });
         let known = self.image.brokers.get(&BrokerId(broker));
         let known = known.expect("registered").clone();
         self.apply(&Command::RegisterBroker {

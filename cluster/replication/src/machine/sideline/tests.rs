@@ -72,7 +72,7 @@ impl Cluster {
             changes: 0,
         };
         let level = FeatureLevel::FLOOR;
-        cluster.apply(Command::SetFeatureLevel { level });
+        cluster.apply(Command::SetFeatureLevel { level, at_ms: None });
         for id in 1..=brokers + gateways {
             cluster.register(id, id > brokers);
         }

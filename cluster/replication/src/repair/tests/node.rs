@@ -89,7 +89,7 @@ impl Meta {
     /// One partition on all nodes, in which only the first is in sync.
     pub(super) fn create(&self) {
         let level = FeatureLevel::FLOOR;
-        assert!(self.apply(&Command::SetFeatureLevel { level }));
+        assert!(self.apply(&Command::SetFeatureLevel { level, at_ms: None }));
 
         let id = self.draw_segment();
         let members: Vec<Member> = (1..=NODES).map(|id| self.register(id)).collect();

@@ -96,7 +96,9 @@ pub(crate) fn walk(seed: u64) -> Seen {
     let mut walk = Walk::new(seed, None);
     if seed % 2 == 1 {
         let level = FeatureLevel::V3;
-        let raised = walk.world.apply(&Command::SetFeatureLevel { level });
+        let raised = walk
+            .world
+            .apply(&Command::SetFeatureLevel { level, at_ms: None });
         raised.expect("the level rises");
         walk.world.timers.unclean_timeout = Duration::from_secs(1);
     }

@@ -22,6 +22,7 @@ use crate::{
     outbox::{FOLLOWS_REJECTED, record_order_key},
     running::{RemotePosition, Running},
     set_aside::{Inbound, InboundBody, InboundRecord, InboundWriter},
+    spec::OnReject,
     violation::Violation,
 };
 
@@ -146,11 +147,14 @@ impl<'a> Copier<'a> {
 
         let encoded = match self.local.encode(record, &mark).await {
             Ok(encoded) => encoded,
-            Err(Unfit::Invalid(why)) => return Box::pin(self.reject(record, &why)).await,
+            Err(Unfit::Invalid(why)) => {
+                let is_unfit = self.link.on_reject() == OnReject::Continue;
+                return Box::pin(self.reject(record, &why, is_unfit)).await;
+            }
             Err(Unfit::Interrupted) => return Err(Failure::retry("the node is stopping")),
         };
         if self.follows_rejected(record) {
-            return Box::pin(self.reject(record, FOLLOWS_REJECTED)).await;
+            return Box::pin(self.reject(record, FOLLOWS_REJECTED, false)).await;
         }
 
         while !self.link.pace.admit(encoded.size_bytes()) {
@@ -174,8 +178,13 @@ impl<'a> Copier<'a> {
                 .holds(&record_order_key(self.local.name(), record.key))
     }
 
-    /// Sets a record aside, or else blocks the link at the record.
-    async fn reject(&mut self, record: &RecordView<'_>, why: &str) -> Result<(), Failure> {
+    /// Sets a record aside. If that fails, skips an unfit record, and blocks the link at any other.
+    async fn reject(
+        &mut self,
+        record: &RecordView<'_>,
+        why: &str,
+        is_unfit: bool,
+    ) -> Result<(), Failure> {
         if self.set_aside.is_full() {
             self.flush().await?;
         }
@@ -189,11 +198,18 @@ impl<'a> Copier<'a> {
                 local_topic: self.local.name().to_owned(),
                 remote_partition: self.partition,
                 batch: batch.finish().map_err(Failure::blocked_by)?.into(),
+                is_resent: false,
             }),
+            is_unfit,
         };
 
         match self.set_aside.push(self.link, inbound, why) {
             Ok(()) => Ok(()),
+            Err(_) if is_unfit => {
+                let name = self.record_name(record.offset.0);
+                self.link.skipped(Skip::Invalid, 1, &name);
+                Ok(())
+            }
             Err(obstacle) => self.block(record.offset.0, 1, obstacle.explain(why)).await,
         }
     }

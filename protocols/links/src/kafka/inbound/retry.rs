@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
+use mainstem_broker_mapping::resent::{RESENT_HEADER, RESENT_VALUE};
 use mainstem_record::records;
 
 use crate::{
     failure::Failure,
     kafka::local::{LocalTopic, Unfit},
+    metrics::Skip,
     running::Running,
-    set_aside::{InboundBody, StoredAgain},
+    set_aside::{InboundBody, RejectedAgain, StoredAgain},
 };
 
 /// The local topics of the retried records, by name.
@@ -25,14 +27,17 @@ pub(crate) async fn store_again(
         rejection: None,
     };
     for body in bodies {
-        match push(link, &mut topics, body).await {
-            Ok(()) => stored.count += 1,
-            Err(failure) if failure.is_blocked => {
-                stored.rejection = Some(failure.reason.to_string());
-                break;
+        let (reason, flaw) = match push(link, &mut topics, body).await {
+            Ok(None) => {
+                stored.count += 1;
+                continue;
             }
+            Ok(Some(reason)) => (reason, Some(Skip::Invalid)),
+            Err(failure) if failure.is_blocked => (failure.reason.to_string(), None),
             Err(failure) => return Err(failure),
-        }
+        };
+        stored.rejection = Some(RejectedAgain { reason, flaw });
+        break;
     }
 
     for topic in topics.values_mut() {
@@ -41,13 +46,13 @@ pub(crate) async fn store_again(
     Ok(stored)
 }
 
-/// Adds a record to the pending append of its topic. A blocking failure is the rejection of
-/// this record, and leaves the earlier records pending.
+/// Adds a record to the pending append of its topic, or returns the reason for which it is unfit. A
+/// blocking failure is any other rejection of this record, and leaves the earlier records pending.
 async fn push<'a>(
     link: &'a Running,
     topics: &mut LocalTopics<'a>,
     body: &InboundBody,
-) -> Result<(), Failure> {
+) -> Result<Option<String>, Failure> {
     let unreadable = || Failure::blocked("it is not a Kafka record");
     let InboundBody::Record(inbound) = body else {
         return Err(unreadable());
@@ -63,11 +68,14 @@ async fn push<'a>(
         Entry::Occupied(known) => known.into_mut(),
         Entry::Vacant(new) => new.insert(LocalTopic::open(link, &inbound.local_topic).await?),
     };
-    let encoded = match topic.encode(&record, &topic.mark(&record)).await {
+    let mut encoded = match topic.encode(&record, &topic.mark(&record)).await {
         Ok(encoded) => encoded,
-        Err(Unfit::Invalid(why)) => return Err(Failure::blocked(why)),
+        Err(Unfit::Invalid(why)) => return Ok(Some(why)),
         Err(Unfit::Interrupted) => return Err(Failure::retry("the node is stopping")),
     };
+    if inbound.is_resent {
+        encoded = encoded.with_header(RESENT_HEADER.as_bytes(), RESENT_VALUE.as_bytes());
+    }
 
     if topic.is_full(&encoded) {
         topic
@@ -76,5 +84,5 @@ async fn push<'a>(
             .map_err(|failure| Failure::retry(failure.reason))?;
     }
     topic.push(inbound.remote_partition, &record, encoded);
-    Ok(())
+    Ok(None)
 }

@@ -1,8 +1,8 @@
 //! The unconfirmed messages of one connection, by topic. This module does no I/O.
 //!
 //! MQTT cannot recall a message, so one that is in flight behind a rejected message of its topic may
-//! arrive first. [`Pipelining`] says whether such messages are sent. In either case, the failed
-//! message and all later ones of the topic are resent, and are confirmed in order (I-LINK-6).
+//! arrive first. So the failed message and all later ones of the topic are resent, and are confirmed
+//! in order (I-LINK-6).
 //!
 //! A message that fails repeatedly is resent alone after a pause, while other topics continue. The
 //! first of a topic's set-aside messages also goes alone.
@@ -27,15 +27,6 @@ const SINGLED_OUT_MAX: u32 = 6;
 /// A message also counts as rejected once it has failed this often while any other passed. A limit
 /// on the whole link can cause several such failures by chance.
 const OVERTAKEN_MAX: u32 = 24;
-
-/// The messages that may be in flight together.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pipelining {
-    Any,
-    /// A message waits for the answer to the previous one of its topic. The later messages of its
-    /// lane wait with it, which keeps the order between topics.
-    DistinctTopics,
-}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -101,7 +92,6 @@ pub(super) struct Window<'a> {
     resting: BTreeSet<(Duration, u64)>,
     attempts: u64,
     answers: Answers,
-    pipelining: Pipelining,
 }
 
 impl Entry {
@@ -115,7 +105,7 @@ impl Entry {
 }
 
 impl<'a> Window<'a> {
-    pub(super) fn new(lanes: &'a mut Lanes, pipelining: Pipelining) -> Self {
+    pub(super) fn new(lanes: &'a mut Lanes) -> Self {
         Self {
             lanes,
             entries: BTreeMap::new(),
@@ -124,7 +114,6 @@ impl<'a> Window<'a> {
             resting: BTreeSet::new(),
             attempts: 0,
             answers: Answers::default(),
-            pipelining,
         }
     }
 
@@ -174,21 +163,11 @@ impl<'a> Window<'a> {
         self.due.get(&Lane::Link).is_some_and(|due| !due.is_empty())
     }
 
-    /// Returns the sequence of each lane's oldest due message, unless that waits for an answer.
+    /// Returns the sequence of each lane's oldest due message.
     fn heads(&self) -> impl Iterator<Item = (u64, Lane)> {
         self.due
             .iter()
             .filter_map(|(lane, due)| Some((*due.first()?, *lane)))
-            .filter(|(sequence, _)| !self.awaits_answer(*sequence))
-    }
-
-    fn awaits_answer(&self, sequence: u64) -> bool {
-        if self.pipelining == Pipelining::Any {
-            return false;
-        }
-
-        let topic = self.entries[&sequence].record.order_key();
-        self.topics[&*topic].sent > 0
     }
 
     /// Returns the time at which the rates allow the next message, if one is due.
@@ -326,9 +305,7 @@ impl<'a> Window<'a> {
 
         order.is_resting = failed.failures > 1;
         // The next message of a topic that fails must not hold up its lane.
-        let goes_alone = order.is_resting
-            || order.blocker == Some(record.sequence)
-            || self.pipelining == Pipelining::DistinctTopics;
+        let goes_alone = order.is_resting || order.blocker == Some(record.sequence);
         order.blocker = goes_alone.then_some(record.sequence);
         if order.is_resting {
             let rest = REST_MIN.saturating_mul(2u32.saturating_pow(failed.failures - 2));
@@ -336,9 +313,42 @@ impl<'a> Window<'a> {
                 .insert((now + rest.min(REST_MAX), record.sequence));
         }
 
+        self.resend_from(&topic, record.sequence);
+        is_rejected
+    }
+
+    /// Schedules the messages that follow a rejected one to be resent, since a Mainstem remote turns
+    /// them away. The first goes alone, because it may be rejected too.
+    pub(super) fn resend_after(&mut self, rejected: &Outgoing) {
+        let topic = rejected.order_key();
+        let Some(order) = self.topics.get_mut(&*topic) else {
+            return;
+        };
+        let mut sequences = order.sequences.iter().copied();
+        let Some(next) = sequences.find(|sequence| *sequence > rejected.sequence) else {
+            return;
+        };
+
+        // An earlier message that is to be resent takes all later ones along.
+        if order
+            .blocker
+            .is_none_or(|blocker| blocker >= rejected.sequence)
+        {
+            order.blocker = Some(next);
+            order.is_resting = false;
+        }
+        self.resend_from(&topic, next);
+    }
+
+    /// Makes the sent messages of a topic from the sequence `first` on wait again.
+    fn resend_from(&mut self, topic: &str, first: u64) {
+        let Some(order) = self.topics.get_mut(topic) else {
+            return;
+        };
         let place = order
             .sequences
-            .partition_point(|sequence| *sequence < record.sequence);
+            .partition_point(|sequence| *sequence < first)
+            .min(order.sent);
         for sequence in order.sequences.range(place..order.sent) {
             if let Some(entry) = self.entries.get_mut(sequence) {
                 entry.stage = Stage::Waiting;
@@ -346,8 +356,7 @@ impl<'a> Window<'a> {
         }
         order.sent = place;
 
-        self.schedule(&topic);
-        is_rejected
+        self.schedule(topic);
     }
 
     pub(super) fn next_rest_end(&self) -> Option<Duration> {

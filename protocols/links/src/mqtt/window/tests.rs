@@ -37,9 +37,6 @@ struct Outcome {
     rejected: BTreeSet<String>,
     /// The longest wait of a message whose topic begins with `reading`.
     reading_wait_ms: u64,
-    /// The messages that the remote took before an earlier one: of any topic, and of their own.
-    early: usize,
-    early_in_topic: usize,
 }
 
 /// Topics that begin with `state` are retained.
@@ -60,36 +57,27 @@ fn message(sequence: u64, topic: String, ms: u64) -> Arc<Outgoing> {
         timestamp_ms: ms as i64,
         body: Body::Message(Arc::new(message)),
         set_aside_as: None,
+        is_unfit: false,
     })
 }
 
-fn run(
-    published: impl Fn(u64) -> Vec<String>,
-    takes: impl FnMut(&str, Duration) -> bool,
-) -> Outcome {
-    run_with(Pipelining::Any, published, takes)
-}
-
 /// `published` gives the topics of each millisecond's messages.
-fn run_with(
-    pipelining: Pipelining,
+fn run(
     published: impl Fn(u64) -> Vec<String>,
     mut takes: impl FnMut(&str, Duration) -> bool,
 ) -> Outcome {
     let mut lanes = Lanes::default();
-    let mut window = Window::new(&mut lanes, pipelining);
+    let mut window = Window::new(&mut lanes);
     let mut outcome = Outcome::default();
     let (mut outbox, mut sequences) = (VecDeque::new(), 0..);
     let mut flights = VecDeque::<(Attempt, Sample, bool)>::new();
     let mut open = BTreeMap::<String, VecDeque<(u64, u64)>>::new();
-    let mut untaken = BTreeMap::new();
     for ms in 0..SECONDS * 1000 {
         let now = Duration::from_millis(ms);
         for (topic, sequence) in published(ms).into_iter().zip(&mut sequences) {
             open.entry(topic.clone())
                 .or_default()
                 .push_back((sequence, ms));
-            untaken.insert(sequence, topic.clone());
             outbox.push_back(message(sequence, topic, ms));
         }
         while let Some((attempt, sample, is_taken)) =
@@ -122,12 +110,6 @@ fn run_with(
         {
             let sample = window.lanes.throttle(attempt.lane).send(now);
             let is_taken = takes(&record.order_key(), now);
-            if is_taken && let Some(topic) = untaken.remove(&record.sequence) {
-                let mut earlier = untaken.range(..record.sequence).peekable();
-                outcome.early += usize::from(earlier.peek().is_some());
-                outcome.early_in_topic +=
-                    usize::from(earlier.take(100).any(|(_, of)| *of == topic));
-            }
             flights.push_back((attempt, sample, is_taken));
         }
         if let Some((_, since)) = open.get("reading/0").and_then(VecDeque::front) {
@@ -220,39 +202,23 @@ fn a_limit_on_the_whole_link_is_used_and_rejects_no_topic() {
     }
 }
 
-/// Every 200 ms, three messages of one topic and then one each of five others.
-fn bursts(ms: u64) -> Vec<String> {
-    if !ms.is_multiple_of(200) || ms > 20_000 {
-        return Vec::new();
-    }
-    [0, 0, 0, 1, 2, 3, 4, 5].map(|n| format!("t/{n}")).into()
-}
-
 #[test]
-fn with_distinct_topics_no_message_overtakes_a_rejected_one_of_its_topic() {
-    for (pipelining, keeps_order) in [(Pipelining::Any, false), (Pipelining::DistinctTopics, true)]
-    {
-        let mut count = 0_u32;
-        let outcome = run_with(pipelining, bursts, |_, _| {
-            count += 1;
-            !count.is_multiple_of(41)
-        });
-        assert_eq!(outcome.confirmed, 101 * 8, "{outcome:?}");
-        assert_eq!(outcome.early_in_topic == 0, keeps_order, "{outcome:?}");
-    }
-}
+fn after_a_rejection_the_next_message_of_the_topic_goes_alone() {
+    let mut lanes = Lanes::default();
+    let mut window = Window::new(&mut lanes);
+    let records = [0, 1, 2, 3].map(|sequence| message(sequence, "camera".to_owned(), 0));
+    let send_all = |window: &mut Window<'_>| -> Vec<_> {
+        let sent = std::iter::from_fn(|| window.send_next(Duration::ZERO));
+        sent.map(|(attempt, _)| (attempt.sequence, attempt.is_leading))
+            .collect()
+    };
+    records.iter().for_each(|record| window.push(record));
+    assert_eq!(send_all(&mut window).len(), 4);
 
-#[test]
-fn with_distinct_topics_the_order_between_topics_holds() {
-    let outcome = run_with(Pipelining::DistinctTopics, bursts, |_, _| true);
-    assert_eq!((outcome.confirmed, outcome.early), (101 * 8, 0));
-}
+    window.remove(&records[0]);
+    window.resend_after(&records[0]);
+    assert_eq!(send_all(&mut window), [(1, true)]);
 
-#[test]
-fn with_distinct_topics_a_topic_that_never_passes_holds_up_no_other() {
-    let published = readings_beside("other", 5);
-    let outcome = run_with(Pipelining::DistinctTopics, published, |topic, _| {
-        topic.starts_with("reading")
-    });
-    assert!(outcome.reading_wait_ms < 100, "{outcome:?}");
+    assert_eq!(window.accept(&records[1], Duration::ZERO).len(), 1);
+    assert_eq!(send_all(&mut window), [(2, true), (3, false)]);
 }

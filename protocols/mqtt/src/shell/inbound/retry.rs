@@ -117,10 +117,12 @@ impl<'s> Inbound<'s> {
                     {
                         let why = why.clone();
                         let publish = oldest.publish.clone();
+                        let is_link = self.held.is_some();
                         let retry: Retry<'s> = if is_overtaken {
                             Box::pin(hold_back(env.clone(), why))
                         } else {
-                            Box::pin(retry_publish(session, env.clone(), publish, is_first))
+                            let env = env.clone();
+                            Box::pin(retry_publish(session, env, publish, is_first, is_link))
                         };
                         self.retry = Some(retry);
                     }
@@ -240,12 +242,14 @@ fn is_overtaken<'a>(given: impl Iterator<Item = (&'a str, Outcome)>) -> bool {
 /// tickets follow at once.
 ///
 /// A lack of disk space usually outlasts the attempts. So such a PUBLISH is given up at once while
-/// other publishers need its memory, and the client resends it.
+/// other publishers need its memory, and the client resends it. A link's topic that floods the disk is
+/// rejected instead, so that the link throttles it and its other topics go on.
 async fn retry_publish(
     session: &Session,
     env: Env,
     publish: InboundPublish,
     is_first: bool,
+    is_link: bool,
 ) -> Result<(), PublishError> {
     let input = env.memory().share(MemoryKind::Input);
     let mut attempts = 1;
@@ -258,6 +262,13 @@ async fn retry_publish(
             Ok(ticket) => ticket.await,
             Err(error) => Err(error),
         };
+        if is_link
+            && result.as_ref().is_err_and(PublishError::is_no_space)
+            && session.note_link_without_space(publish.topic.as_str())
+        {
+            return Err(Rejection::Quota.into());
+        }
+
         match result {
             Err(error) if error.is_no_space() && input.is_pressed() => return Err(error),
             Err(PublishError::Transient(_)) if attempts < ATTEMPTS_MAX => {}

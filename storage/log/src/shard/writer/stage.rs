@@ -10,7 +10,7 @@ use mainstem_record::{
 
 use super::{MQTT_BATCH_BYTES_MAX, OpenBatch, SPARE_PART, StagedTicket, Writer};
 use crate::{
-    BACKDATE_BIT,
+    BACKDATE_BIT, QUIET_BIT,
     error::{AppendError, PartitionError},
     event::RollReason,
     partition::{
@@ -131,7 +131,11 @@ impl Writer {
             return false;
         }
 
-        let required = self.shared.required_free_bytes.load(Ordering::Relaxed);
+        let required = match work {
+            Work::Mqtt(work) if work.attributes & QUIET_BIT != 0 => &self.shared.quiet_free_bytes,
+            _ => &self.shared.required_free_bytes,
+        };
+        let required = required.load(Ordering::Relaxed);
         required > 0 && core.space.free_bytes() <= required
     }
 
@@ -369,7 +373,7 @@ impl Writer {
         });
 
         let is_backdated = work.attributes & BACKDATE_BIT != 0;
-        let attributes = work.attributes & !BACKDATE_BIT;
+        let attributes = work.attributes & !(BACKDATE_BIT | QUIET_BIT);
         let timestamp = work.timestamp;
         match &work.records {
             MqttRecords::One(record, _) if is_backdated => {
