@@ -2797,7 +2797,8 @@ components:
         configs:
           type: object
           properties: {own: {type: object, additionalProperties: {type: string}},
-            chosen: {type: object, additionalProperties: {type: string}}, reset: {type: array, items: {type: string}}}
+            chosen: {type: object, additionalProperties: {type: string}}, reset: {type: array, items: {type: string}},
+            grows: {type: boolean}}
     StoredLink:
       type: object
       required: [options]

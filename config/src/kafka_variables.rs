@@ -29,7 +29,13 @@ const VITAL_WORDS: [&str; 10] = [
     "super",
 ];
 
-fn is_vital(key: &str) -> bool {
+fn is_vital(key: &str, value: &str) -> bool {
+    // A listener's name or protocol shows whether it was secured.
+    if ["listeners", "listener.security.protocol.map"].contains(&key) {
+        let value = value.to_ascii_uppercase();
+        return value.contains("SSL") || value.contains("SASL");
+    }
+
     // The interval of the checks decides nothing about what is kept.
     key != "log.retention.check.interval.ms"
         && key.split('.').any(|word| VITAL_WORDS.contains(&word))
@@ -58,7 +64,7 @@ impl Loader {
         for (name, key, value) in named {
             let place = Place::Env { name: name.clone() };
             let ours = env_name(key);
-            if is_vital(key) && !self.is_given(key) && !self.changes_nothing(key, value) {
+            if is_vital(key, value) && !self.is_given(key) && !self.changes_nothing(key, value) {
                 let text = format!(
                     "a Kafka image's variable has no effect here, and this one concerns security or \
                      retention: rename it to {ours}, or remove it"

@@ -123,7 +123,7 @@ fn each_listener_that_no_published_port_reaches_gets_a_warning() {
 #[test]
 fn a_kafka_variable_gets_a_warning_and_ends_the_start_only_if_it_is_vital() {
     let with = |variables: &[(&str, &str)]| in_image(IMAGE_ENTRYPOINT, &[], variables);
-    let warnings = |variables| -> Vec<String> {
+    let warnings = |variables: &[(&str, &str)]| -> Vec<String> {
         let loaded = load_in_detail(with(variables));
         loaded.config.unwrap();
         loaded.warnings.iter().map(ToString::to_string).collect()
@@ -136,9 +136,13 @@ fn a_kafka_variable_gets_a_warning_and_ends_the_start_only_if_it_is_vital() {
         ("KAFKA_LOG_RETENTION_HOURS", "2160"),
         ("KAFKA_CFG_LOG_RETENTION_BYTES", "1000000000"),
         ("KAFKA_SSL_CLIENT_AUTH", "required"),
+        ("KAFKA_LISTENERS", "SASL_SSL://:9092"),
     ] {
         assert!(failure(with(&[variable])).contains("rename it to MAINSTEM_"));
     }
+
+    let plain = [("KAFKA_LISTENER_SECURITY_PROTOCOL_MAP", "IN:PLAINTEXT")];
+    assert_eq!(warnings(&plain).len(), 1);
 
     let set_otherwise = [
         ("KAFKA_LOG_RETENTION_HOURS", "2160"),

@@ -261,7 +261,12 @@ impl Feeds {
                     .is_some_and(|at| at <= node.env().now())
             {
                 refresh();
-                let positions = self.positions();
+                // The log brings no value of a record that is resent.
+                let mut positions = self.positions();
+                for (id, position) in &mut positions {
+                    *position = self.resent_end(*id).max(*position);
+                }
+
                 let page = self.refill.read_page(&self.selection, &positions, outbox);
                 if Box::pin(page).await > 0 {
                     self.counters.missed_deletions("the remote");

@@ -68,7 +68,10 @@ pub(crate) fn bookmark(link: &Running) -> Option<String> {
     if link.link.spec.out.is_empty() {
         return None;
     }
-    Some(encode_bookmark(link.link.id, &link.outbox.sent().offsets))
+    Some(encode_bookmark(
+        link.link.id,
+        &link.set_aside.acknowledged(),
+    ))
 }
 
 fn encode_bookmark(link_id: u64, offsets: &BTreeMap<PartitionId, Offset>) -> String {

@@ -53,6 +53,8 @@ pub(crate) struct Running {
     pub(crate) broker: Broker,
     pub(crate) backup_fault: BackupFault,
     pub(crate) attempts: Arc<mqtt::Attempts>,
+    /// The start of this run, in milliseconds since the Unix epoch.
+    pub(crate) began_ms: i64,
     pub(crate) is_connected: watch::Sender<bool>,
     pub(crate) restores: Mutex<RemoteRestores>,
     /// The rates of the inbound MQTT topics, while this cluster's disk has no room for some of them.
@@ -139,6 +141,7 @@ impl Running {
             broker: broker.clone(),
             backup_fault: supervisor.backup_fault.clone(),
             attempts: supervisor.attempts.clone(),
+            began_ms: node.env().wall_ms(),
             is_connected: watch::Sender::new(false),
             restores: Mutex::new(restores),
             topic_rates: TopicRates::default(),
@@ -461,6 +464,10 @@ impl Running {
         }
         if let Some((restores, restore)) = checkpoint.restores.as_mut().zip(restore) {
             restores.note(restore);
+            // The resent records replace no value, so a refill brings the present ones.
+            if let Some(copies) = &mut checkpoint.copies {
+                copies.filters.clear();
+            }
         }
 
         // Even a write that fails or is abandoned may have taken effect, so the run ends either way.

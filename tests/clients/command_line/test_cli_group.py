@@ -1,5 +1,6 @@
 """`mainstem group`, judged by Kafka consumers."""
 
+import re
 from contextlib import closing
 
 import pytest
@@ -44,10 +45,11 @@ def test_a_live_group_shows_members_and_lag_and_is_not_reset(broker, cli, protoc
         client.subscribe(["jobs"])
         until(lambda: client.poll(0.1) is None and len(client.assignment()) == 2, "an assignment", 60)
         commit(client, 1, 3)
-        expected = f"group={group} state=Stable type={protocol} protocol_type=consumer members=1 lag=4 coordinator=1\n"
-        until(lambda: cli.text("group", "list", "--search", group) == expected, lambda: cli.text("group", "list"))
+        expected = f"group={group} state=Stable type={protocol} protocol_type=consumer members=1 lag=4 coordinator=1"
+        line = re.compile(rf"{expected} lag_seconds=\d+\n")
+        until(lambda: line.fullmatch(cli.text("group", "list", "--search", group)), lambda: cli.text("group", "list"))
         head, member, *offsets = cli.text("group", "describe", group).splitlines()
-        assert head == expected.strip()
+        assert line.fullmatch(f"{head}\n")
         assert " client_id=worker " in member
         assert member.endswith(" assignment=jobs-0,jobs-1")
         assert offsets == [

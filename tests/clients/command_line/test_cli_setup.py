@@ -73,6 +73,7 @@ link add five --url mqtts://REMOTE --out a/# --in b/# --local-prefix l/ --remote
 --remote-ca ca.pem --cert c.pem --key k.pem --alpn x --alpn m --tls-provider openssl --as plain --on-reject set-aside \
 --max-messages-per-second 5 --max-bytes-per-second 1MB --max-age 1h --live a/b --live-qos0 --client-id id --qos 2 \
 --keep-alive 1m --max-inflight 7 --no-retain --max-packet-size 1kB --state-topic s --round-robin \
+--clean-session --tls-server-name box-7 --local-state-topic local/state \
 --drop-properties user,content-type --from 2026-01-31T08:00:00Z --paused --no-check
 link add three --url mqtt://REMOTE --out c/# --as plain --protocol 3.1.1 --no-bridge-bit --from earliest --no-check
 link add kafka --url kafka://REMOTE --in k --as plain --sasl-mechanism oauthbearer --password-file p \

@@ -186,7 +186,7 @@ def test_a_typed_line_reaches_a_subscriber_at_once(cli, devices):
 def test_a_failure_says_what_was_stored(cli, kafka):
     error = cli.run("topic", "produce", "half", "-K", ":", stdin=b"a:1\nb:2\nnone\nc:3\n", code=1).stderr
     assert b'line 3: no key separator ":"; stored records 1 to 2, and no other' in error
-    error = cli.run("topic", "produce", "half", stdin=lines([b"3", b"x" * 2_000_000, b"lost"]), code=1).stderr
+    error = cli.run("topic", "produce", "half", stdin=lines([b"3", b"x" * 2_400_000, b"lost"]), code=1).stderr
     assert error.endswith(b"; stored record 1, and no other\n")
     error = cli.run("topic", "produce", "half", stdin=b"x" * 15_000_001, code=1).stderr
     assert b"line 1: longer than 15000000 bytes; nothing was stored" in error

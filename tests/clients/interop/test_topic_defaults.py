@@ -1,5 +1,6 @@
 """At the defaults, an ordinary change of a topic or a cluster makes no topic go quiet."""
 
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -42,6 +43,9 @@ def test_compaction_closes_no_topic_to_its_devices(broker):
     with closing(PacketClient(address, "sleeper", clean=False)) as sleeper:
         topics = sorted(sleeper.message().topic for _ in range(4))
     assert topics == ["created/1", "created/2", "routed/1", "routed/2"]
+
+    exported = tomllib.loads(cli.text("export"))["topics"]
+    assert {exported[topic]["configs"]["mqtt.access"] for topic in ("created", "by-route")} == {"both"}
 
 
 def test_a_topic_that_a_consumer_creates_takes_its_overflowed_level(make_broker):

@@ -98,6 +98,9 @@ def test_configs_and_sources_are_kafkas_after_each_way_to_create_and_alter(make_
                 change(kafka, topic, changes)
                 change(node, topic, changes)
                 wait_alike(kafka, node, topic)
+            if topic in ("published", "routed"):
+                # One of the changes has added compaction, under which these stay open.
+                before["mqtt.access"] = ("both", DEFAULT)
             assert described(node, topic) == before
     end_cluster(cluster)
 

@@ -61,9 +61,24 @@ def test_a_remote_of_mqtt_3_that_closes_at_a_picture_gets_the_later_messages_of_
     with ScriptedRemote(lambda message: CLOSE if len(message.payload) > 1000 else ACCEPT) as remote:
         options = ("--out", "closing", "--protocol", "3.1.1", "--max-inflight", 1, "--no-check")
         cli.run("link", "add", "closing", "--url", remote.url, *options)
-        publish_all(broker, "closing", ["a", "p" * 200_000, "b"])
+        picture = "p" * 50_000
+        publish_all(broker, "closing", ["a", picture, "b"])
         remote.wait_for("closing", "b")
         wait_set_aside(broker, "closing", {"closing": 1})
+
+        logins = remote.logins
+        publish_all(broker, "closing", [picture] * 20, qos=0)
+        publish_all(broker, "closing", ["c"])
+        remote.wait_for("closing", "c")
+        wait_skipped(broker, "closing", {"too_large": 20})
+        assert remote.logins == logins
+
+        remote.answer = denying()
+        cli.run("link", "retry", "closing")
+        wait_set_aside(broker, "closing", {})
+        publish_all(broker, "closing", [picture, "d"])
+        remote.wait_for("closing", "d")
+        assert remote.payloads("closing") == ["a", "b", "c", picture, picture, "d"]
 
 
 @pytest.mark.parametrize("way", ["--out", "--in"])
@@ -84,6 +99,26 @@ def test_a_retried_message_replaces_no_newer_retained_value(broker, cli, centre,
     wait_inbound(broker, name, {})
     assert stored(target, name).count(LARGE) == 2
     wait_retained(target, f"{name}/#", {f"{name}/kept": LARGE, f"{name}/replaced": "newer"})
+
+
+def test_a_retried_message_brings_back_no_value_that_was_deleted_before_a_restart(make_broker, centre):
+    node = make_broker("defaults-deleted", restartable=True)
+    Side(node.librdkafka()).create("deleted", config=SMALL_TOPIC)
+    CommandLine(node).run("link", "add", "down", "--url", url(centre), "--in", "deleted/#")
+    with device(centre) as camera:
+        for payload in (LARGE.encode(), b""):
+            camera.publish("deleted/1", payload, retain=True)
+    until(lambda: stored(node, "deleted"), "the deletion arrives")
+    wait_inbound(node, "down", {"deleted/1": 1})
+
+    lift_limit(node, "deleted")
+    for _ in range(2):
+        node.restart()
+        wait_inbound(node, "down", {"deleted/1": 1})
+    CommandLine(node).run("link", "retry", "down")
+    wait_inbound(node, "down", {})
+    assert LARGE in stored(node, "deleted") and retained(node, "deleted/#") == {}
+    node.stop()
 
 
 def test_at_the_bound_a_picture_is_skipped_and_a_denied_message_is_not(make_broker):

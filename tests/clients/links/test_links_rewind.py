@@ -1,6 +1,7 @@
 """`link rewind` sends an MQTT link's records again, and they replace no value at the remote."""
 
 import json
+import shutil
 import time
 from contextlib import closing
 
@@ -90,6 +91,33 @@ def test_a_restored_centre_gets_the_readings_that_its_backup_lacks(broker, make_
 
         assert link.run("rewind", "--to", f"@{published_ms}").startswith("link restored sends 1 record again, from 20")
     new.stop()
+
+
+def test_a_restored_centre_gets_what_was_set_aside_at_its_backup_and_the_present_values(broker, make_broker, tmp_path):
+    old, large = make_broker("aside-old", {"mqtt.max.packet.size": 5000}, restartable=True), "x" * 6000
+    with linked(broker, "aside", "--url", url(old), "--out", "aside/#") as link, device(broker) as pump:
+        pump.publish("aside/state", b"old", retain=True)
+        publish_all(broker, "aside/camera", [large, "behind"])
+        until(lambda: [site["set_aside"] for site in Api(old).get("/links/sites")["sites"]] == [1], "the report")
+        CommandLine(old).run("backup", "--to", f"file://{tmp_path}")
+
+        del old.settings["mqtt.max.packet.size"]
+        old.restart()
+        pump.publish("aside/state", b"new", retain=True)
+        wait_drained(broker, "aside")
+        link.run("retry")
+        until(lambda: {large, "new"} <= set(stored(old, "aside")), "the centre has all", LIMIT_S)
+        link.wait("nothing is set aside", lambda shown: "set_aside" not in shown)
+        link.run("pause")
+
+        old.stop()
+        shutil.rmtree(old.data_dir)
+        old.start()
+        CommandLine(old).run("restore", "--from", f"file://{tmp_path}")
+        link.run("resume")
+        until(lambda: large in stored(old, "aside"), "the link sends the picture again", LIMIT_S)
+        wait_retained(old, "aside/state", {"aside/state": "new"})
+    old.stop()
 
 
 def test_a_restore_rewinds_no_link_beyond_its_last_change_of_filters(broker, make_broker, tmp_path):

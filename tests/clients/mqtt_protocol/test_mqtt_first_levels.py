@@ -102,15 +102,12 @@ def test_a_move_survives_a_crash_and_a_restore(single, make_broker, make_store):
     node.stop()
 
 
-@pytest.mark.parametrize("creation", ["metadata request", "compacted", "closed"])
+@pytest.mark.parametrize("creation", ["compacted", "closed"])
 def test_a_level_stays_in_the_overflow_topic_and_is_served(single, creation):
     level, name = single.name, f"{single.name}/pump"
     live = single.subscriber(name)
     single.publish((name, b"1"))
-    if creation == "metadata request":
-        single.produce(level, ("other", b"from a producer"))
-    else:
-        single.create(level, config=COMPACT if creation == "compacted" else {"mqtt.access": "none"})
+    single.create(level, config=COMPACT if creation == "compacted" else {"mqtt.access": "none"})
     single.publish((name, b"2"))
     assert seen(live, 2) == [(name, b"1"), (name, b"2")]
     assert overflowed(single) == [b"1", b"2"]

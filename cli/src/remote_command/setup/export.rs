@@ -198,6 +198,10 @@ fn stated_configs(cluster: &Cluster, stored: &StoredTopic) -> Configs {
     if let Some(bytes) = exemption(cluster, stored) {
         configs.insert(RETENTION_BYTES.to_owned(), bytes);
     }
+    // The broker has kept the topic open when it became compacted. A new one would be closed.
+    if let Some((key, access)) = stored.configs.chosen.get_key_value("mqtt.access") {
+        configs.entry(key.clone()).or_insert_with(|| access.clone());
+    }
     configs.extend(unrepeatable_retentions(cluster, stored));
     configs
 }

@@ -65,6 +65,7 @@ impl<'a> RestingTopics<'a> {
     pub(super) async fn open(&mut self, known: &mut Vec<String>) -> Result<Cluster, Failure> {
         if self.time_left() == Some(Duration::ZERO) {
             self.failures.clear();
+            self.link.set_aside.retry_held();
         }
 
         loop {

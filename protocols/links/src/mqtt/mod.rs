@@ -13,6 +13,7 @@
 //!   report.rs         the link's own state, for a Mainstem remote
 //!   clocks.rs         the clocks of a Mainstem remote, and the times of its messages
 //!   response_topic.rs  the topic of a reply, on the other side
+//!   oversized.rs      the sizes at which the remote closes the connection
 //!   attempts.rs       the pace of logins, and the hosts that reject user properties
 //!   local_state.rs    `--local-state-topic`
 //! ```
@@ -31,6 +32,7 @@ mod lanes;
 pub(crate) mod local_state;
 mod login;
 mod outbound;
+mod oversized;
 mod overwritten;
 mod report;
 mod response_topic;

@@ -13,6 +13,7 @@ use super::{
     flights::{EXACT_IDS, Flight, Flights},
     lanes::Lanes,
     login::{Terms, explain, lost, malformed},
+    oversized::Oversized,
     throttle::Sample,
     two_way::Contests,
     window::Window,
@@ -30,9 +31,9 @@ use crate::{
 
 /// After this many closes at the same message, messages are sent singly.
 const CLOSES_MAX: u32 = 3;
-/// A remote of MQTT 3 gives no reason for a close. A message above this size, which is the limit of
-/// AWS IoT, then counts as too large. A smaller one counts as denied.
-const COMMON_BYTES_MAX: usize = 128 << 10;
+/// A remote of MQTT 3 gives no reason for a close. A message above this size then counts as too large,
+/// and a smaller one as denied.
+const COMMON_BYTES_MAX: usize = 16 << 10;
 /// The bytes after which one call stops encoding messages.
 const WRITE_BYTES: usize = 1 << 20;
 
@@ -52,6 +53,7 @@ struct Closes {
     suspect: (u64, u32),
     /// The messages below this sequence are sent one at a time.
     single_until: u64,
+    oversized: Oversized,
 }
 
 pub(super) struct Outbound<'a> {
@@ -209,6 +211,12 @@ impl<'a> Outbound<'a> {
             };
             if let Some(why) = self.link.outbox.freshness.staleness(&record) {
                 self.skip(&record, why);
+                continue;
+            }
+
+            if record.set_aside_as.is_none() && self.closes.oversized.covers(&record, now) {
+                let how = "has closed the connection at a message of this topic that was no larger";
+                self.set_aside(&record, Some(Skip::TooLarge), how);
                 continue;
             }
 
@@ -425,6 +433,7 @@ impl<'a> Outbound<'a> {
             return Ok(());
         };
         if is_accepted {
+            self.closes.oversized.note_accepted(&record);
             self.accept(&record);
             return Ok(());
         }
@@ -562,7 +571,11 @@ impl<'a> Outbound<'a> {
         let flaw = reason.and_then(flaw_of);
         if closes > 1 || flaw.is_some() {
             let is_large = reason.is_none() && first.body.content_bytes() > COMMON_BYTES_MAX;
-            self.set_aside(&first, flaw.or(is_large.then_some(Skip::TooLarge)), &how);
+            let flaw = flaw.or(is_large.then_some(Skip::TooLarge));
+            if flaw == Some(Skip::TooLarge) && self.link.on_reject() == OnReject::Continue {
+                self.closes.oversized.note_close(&first, self.now());
+            }
+            self.set_aside(&first, flaw, &how);
         }
         failure
     }

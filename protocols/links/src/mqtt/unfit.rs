@@ -207,8 +207,7 @@ pub(crate) async fn keep_newer_value(
     Ok(())
 }
 
-/// Whether the retained message of a local topic was stored at `since_ms` or later, or has recently
-/// been deleted.
+/// Whether the retained message of a local topic may have been stored or deleted at `since_ms` or later.
 async fn has_value_since(link: &Running, topic: &str, since_ms: i64) -> Result<bool, Failure> {
     let mqtt = link.broker.mqtt();
     let view = mqtt.link_view(link.caller.clone(), vec![topic.into()]);
@@ -229,9 +228,13 @@ async fn has_value_since(link: &Running, topic: &str, since_ms: i64) -> Result<b
 
     let latest = view.latest_retained(topic).await;
     let latest = latest.map_err(|error| Failure::retry(error.to_string()))?;
-    Ok(latest.is_some_and(|(value, _)| {
-        value.message.payload.is_empty() || value.message.timestamp_ms >= since_ms
-    }))
+    Ok(match latest {
+        Some((value, _)) => {
+            value.message.payload.is_empty() || value.message.timestamp_ms >= since_ms
+        }
+        // A node may not know the deletions from before its start.
+        None => since_ms < link.began_ms,
+    })
 }
 
 /// Stores set-aside messages in order, until this cluster rejects one.

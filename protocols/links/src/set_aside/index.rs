@@ -7,9 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mainstem_admin_types::links::SetAsideTopic;
-use mainstem_record::Offset;
+use mainstem_record::{Offset, PartitionId};
 
-use crate::outbox::FOLLOWS_REJECTED;
+use crate::{
+    outbox::{FOLLOWS_REJECTED, Source},
+    refill::NO_OFFSET,
+};
 
 /// The bytes that a message counts against the link's bound besides the value. The overhead also
 /// bounds the index.
@@ -31,6 +34,8 @@ struct Group {
     messages: VecDeque<Stored>,
     /// The reason of the last rejection.
     reason: String,
+    /// The lowest source in each partition, of all messages that the group has had.
+    sources: BTreeMap<PartitionId, Offset>,
 }
 
 /// The held messages, or the unfit ones.
@@ -131,12 +136,25 @@ impl Index {
             .or_insert_with(|| Group {
                 messages: VecDeque::new(),
                 reason: reason.to_owned(),
+                sources: BTreeMap::new(),
             });
         group.messages.push_back(stored);
         groups.bytes += stored.bytes;
 
         self.count += 1;
         self.last_number = stored.number;
+    }
+
+    /// Notes the place in the log of an outbound message that has just been added.
+    pub(super) fn note_source(&mut self, key: &str, is_unfit: bool, source: &Source) {
+        let group = self.groups_mut(is_unfit).by_key.get_mut(key);
+        if let Some(group) = group.filter(|_| source.offset != NO_OFFSET) {
+            let lowest = group
+                .sources
+                .entry(source.partition)
+                .or_insert(source.offset);
+            *lowest = source.offset.min(*lowest);
+        }
     }
 
     /// Adds a message that an earlier run of the link has set aside.
@@ -212,6 +230,16 @@ impl Index {
             self.retried_unfit.remove(&number);
         } else {
             self.retried.remove(key);
+        }
+    }
+
+    /// Lowers each of the `positions` to the first record of its partition that is set aside.
+    pub(super) fn lower_to_sources(&self, positions: &mut BTreeMap<PartitionId, Offset>) {
+        let groups = self.held.by_key.values().chain(self.unfit.by_key.values());
+        for (partition, source) in groups.flat_map(|group| &group.sources) {
+            if let Some(position) = positions.get_mut(partition) {
+                *position = (*source).min(*position);
+            }
         }
     }
 

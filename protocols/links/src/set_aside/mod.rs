@@ -26,13 +26,17 @@ mod index;
 mod records;
 mod store;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use mainstem_admin_types::links::SetAsideTopic;
 use mainstem_broker::LinkNode;
 use mainstem_broker_core::routing::wire::Guard;
 use mainstem_metadata::links::Link;
-use mainstem_record::Offset;
+use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -193,18 +197,30 @@ impl SetAside {
         }
     }
 
+    /// Returns the positions below which the remote has acknowledged every record. The link's own
+    /// positions pass the records that are set aside.
+    pub(crate) fn acknowledged(&self) -> BTreeMap<PartitionId, Offset> {
+        // The positions are read first, because a record enters the index before they pass it.
+        let mut positions = self.outbox.sent().offsets;
+        self.index.lock().lower_to_sources(&mut positions);
+        positions
+    }
+
+    /// Retries the held topics of both directions.
+    pub(crate) fn retry_held(&self) {
+        self.inbound.retry_held(None);
+        if self.index.lock().retry_held(None) > 0 {
+            self.outbox.set_aside_work.notify_one();
+        }
+    }
+
     /// Retries the held topics of both directions every minute, forever, unless `--on-reject` is set.
     pub(crate) async fn retry_held_topics(&self, link: &Running) {
         self.loaded().await;
         loop {
             self.node.env().sleep(RETRY_HELD_EVERY).await;
-            if link.on_reject() != OnReject::Continue {
-                continue;
-            }
-
-            self.inbound.retry_held(None);
-            if self.index.lock().retry_held(None) > 0 {
-                self.outbox.set_aside_work.notify_one();
+            if link.on_reject() == OnReject::Continue {
+                self.retry_held();
             }
         }
     }
@@ -231,7 +247,8 @@ impl SetAside {
                 bytes: value.len() + OVERHEAD_BYTES,
                 is_unfit: record.is_unfit,
             };
-            Some((record.order_key().into_owned(), reason.to_owned(), stored))
+            let order_key = record.order_key().into_owned();
+            Some((order_key, reason.to_owned(), stored, record.source))
         });
         let mut index = Index::default();
         let mut obsolete = Vec::new();
@@ -239,7 +256,10 @@ impl SetAside {
             match message {
                 _ if key.link_id != self.link.id => obsolete.push(key),
                 _ if key.is_inbound() => {}
-                Some((order_key, reason, stored)) => index.load(&order_key, &reason, stored),
+                Some((order_key, reason, stored, source)) => {
+                    index.load(&order_key, &reason, stored);
+                    index.note_source(&order_key, stored.is_unfit, &source);
+                }
                 None => {
                     self.counters.skip(Skip::Corrupt, 1, &"a set-aside message");
                     obsolete.push(key);
@@ -375,6 +395,7 @@ impl SetAside {
                 is_unfit,
             };
             index.add(&key, &cause.reason, stored);
+            index.note_source(&key, is_unfit, &record.source);
         }
 
         self.outbox.pass_parked(batch.iter().map(|entry| &entry.2));
