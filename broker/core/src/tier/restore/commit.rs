@@ -3,7 +3,8 @@
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use mainstem_admin_types::{tier::TopicOutcome, topic_text::TopicText};
 use mainstem_metadata::{
-    Command, Hole, Image, ManifestRef, RestoredTopic, TIER_HOLES_MAX, TierRecord, Topic,
+    Command, FeatureLevel, Hole, Image, ManifestRef, RestoredTopic, TIER_HOLES_MAX, TierRecord,
+    Topic,
     mqtt_routes::{MqttRoute, RouteChange, restore_order, topics_digest},
 };
 use mainstem_record::{Offset, TopicId};
@@ -340,6 +341,12 @@ impl Restore {
             self.warn(TopicText::about(&name, warning));
         }
 
+        // A manifest of a later level must not keep a held cluster from its records.
+        let mut layers = topic.details.layers;
+        if let Some(layers) = &mut layers {
+            layers.grows &= image.feature_level >= FeatureLevel::V9;
+        }
+
         let restored = RestoredTopic {
             id: topic.id,
             name,
@@ -349,7 +356,7 @@ impl Restore {
             partitions: Vec::new(),
             overflow_levels: topic.details.overflow_levels,
             first_producer_id,
-            layers: topic.details.layers,
+            layers,
             offset_floor: self.gap.map(OffsetGap::floor),
             has_sparkplug_metrics: topic.details.has_sparkplug_metrics,
         };
