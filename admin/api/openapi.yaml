@@ -2566,13 +2566,15 @@ components:
         partition: {type: integer}, rule: {type: string, enum: [route, default, overflow]},
         route: {oneOf: [{$ref: '#/components/schemas/MqttRoute'}, {type: 'null'}]}, reason: {type: string}}
     Client:
+      description: '`old_password` is true if the login has used a password that has been replaced, and is kept for a while.'
       type: object
       required: [client_id, node, address, user, protocol, transport, keep_alive_seconds, connected_at_ms, in_flight,
-        queued]
+        queued, old_password]
       properties: {client_id: {type: string}, node: {type: integer}, address: {type: string},
         user: {type: [string, 'null']}, protocol: {type: string, enum: ['3.1', '3.1.1', '5']},
         transport: {type: string, enum: [tcp, tls, ws, wss]}, keep_alive_seconds: {type: integer},
-        connected_at_ms: {type: integer}, in_flight: {type: integer}, queued: {type: integer}}
+        connected_at_ms: {type: integer}, in_flight: {type: integer}, queued: {type: integer},
+        old_password: {type: boolean}}
     ClientPage:
       allOf: [{$ref: '#/components/schemas/Page'}]
       required: [items]
@@ -2999,10 +3001,12 @@ components:
       properties: {name: {type: string}, new: {type: boolean}, password: {type: [string, 'null']},
         generated: {type: boolean}, roles: {type: array, items: {type: string}}}
     ApplyImport:
+      description: A replaced password logs in for `keep_old_seconds` more.
       type: object
       additionalProperties: false
       required: [users]
-      properties: {users: {type: array, maxItems: 250, items: {$ref: '#/components/schemas/PlannedUser'}}}
+      properties: {users: {type: array, maxItems: 250, items: {$ref: '#/components/schemas/PlannedUser'}},
+        keep_old_seconds: {type: [integer, 'null'], minimum: 1, maximum: 4294967295}}
     Provisioned:
       description: '`conflicts` are the users that were left alone, because someone else has changed them.'
       type: object
@@ -3056,11 +3060,12 @@ components:
       properties: {permission: {type: string, enum: [allow, deny]}, action: {type: string, enum: [publish, subscribe, all]},
         topic: {type: string}, qos: {type: array, items: {type: integer}}, retain: {type: [boolean, 'null']}}
     ImportUsers:
+      description: A replaced password logs in for `keep_old_seconds` more, which needs feature level 9.
       type: object
       additionalProperties: false
       required: [users]
       properties: {users: {type: array, items: {$ref: '#/components/schemas/HashedUser'}},
-        validate_only: {type: boolean}}
+        keep_old_seconds: {type: [integer, 'null'], minimum: 1, maximum: 4294967295}, validate_only: {type: boolean}}
     HashedUser:
       type: object
       additionalProperties: false

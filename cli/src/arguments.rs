@@ -170,7 +170,8 @@ pub(crate) enum LogCommand {
     /// Killing a node causes no damage.
     ///
     /// Cluster metadata is not read, so the loss of a partition's oldest segments looks like
-    /// retention, and the loss of a whole partition looks like a deleted topic.
+    /// retention, and the loss of a whole partition looks like a deleted topic. On a node of a
+    /// cluster, a gap between intact segments is a note, because another node may hold the records.
     ///
     /// Exit codes: 0 no damage, 1 read error, 2 usage error, 3 damage found.
     Verify(VerifyArguments),

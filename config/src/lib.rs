@@ -93,7 +93,7 @@ pub use mqtt::{MqttConfig, NumberHeaders, OVERFLOW_TOPIC, ShareStrategy, UserHea
 pub use mqtt_listeners::{ListenerKey, MQTT_LISTENERS_PREFIX, MqttListener, MqttTransport};
 pub use network::IpNetwork;
 pub use node::{Config, LogFormat, SchedulerKind};
-pub use origin::WebOrigin;
+pub use origin::{WebOrigin, is_own_host};
 pub use password::{PASSWORD_BYTES_MAX, PasswordFileError, password_of_file};
 pub use readable::{plain_value, readable_value};
 pub use reference::{reference_toml, toml_assignment};

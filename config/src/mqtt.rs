@@ -287,8 +287,8 @@ section! {
         /// The only URL path on which WebSocket connections are accepted; empty: any path.
         "mqtt.ws.path" => ws_path: Option<String> = None, String,
             Allowed::Matching(is_url_path, "empty, or a URL path such as /mqtt");
-        /// The sites whose pages may use a WebSocket listener that is on loopback and needs no login,
-        /// besides the pages of this machine. `*` allows all sites.
+        /// The sites whose pages may use a WebSocket listener that needs no login, besides the pages of
+        /// localhost and of the node's own host. `*` allows all sites.
         "mqtt.ws.allowed.origins" => ws_allowed_origins: Vec<String> = Vec::new(), List,
             Allowed::Matching(crate::origin::are_origins, "origins such as https://app.example.com, separated by commas; * or empty");
         /// MQTT clients that a stop, `mainstem cluster drain` or `mainstem mqtt rebalance` disconnects

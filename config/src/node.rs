@@ -75,7 +75,8 @@ section! {
         "admin.listen" => admin_listen: Option<SocketAddr> = Some(loopback(9404)), String,
             LISTEN;
         /// The host names by which browsers may reach the admin listener without security, besides
-        /// `localhost` and IP addresses. Another site could point any other name at the node.
+        /// `localhost` and IP addresses. Another site could point any other name at the node. Pages of
+        /// these hosts may also open a WebSocket to the same host without a login.
         "admin.allowed.hosts" => admin_allowed_hosts: Vec<String> = Vec::new(), List,
             Allowed::Matching(are_host_names, "host names without a port, separated by commas, or empty");
         /// Allows listeners on non-loopback addresses without both security and TLS. It turns no

@@ -2,15 +2,15 @@
 
 use std::net::IpAddr;
 
-use crate::{
-    Config, MqttListener, MqttTransport, check::is_loopback, compared::admits_anonymous_mqtt,
-};
+use crate::{Config, MqttListener, MqttTransport, compared::admits_anonymous_mqtt};
 
 pub(crate) const KEY: &str = "mqtt.ws.allowed.origins";
 /// The entry that stands for every origin.
 const ANY: &str = "*";
 /// The origin that a browser sends for a local file, and for a sandboxed frame of any site.
 const OPAQUE: &str = "null";
+/// The origin that Electron and some web views send for an app's own files.
+const FILE: &str = "file://";
 
 /// An origin such as `https://app.example.com:8443`, in lower case and without a default port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,8 +24,18 @@ pub struct WebOrigin {
 /// Whether `text` is a valid value of `mqtt.ws.allowed.origins`.
 pub(crate) fn are_origins(text: &str) -> bool {
     let is_entry =
-        |entry: &str| entry == ANY || entry == OPAQUE || WebOrigin::parse(entry).is_some();
+        |entry: &str| [ANY, OPAQUE, FILE].contains(&entry) || WebOrigin::parse(entry).is_some();
     text.is_empty() || text.split(',').map(str::trim).all(is_entry)
+}
+
+/// Whether no other site can point the host `name` at this node: it is an IP address, `localhost`, or
+/// among `allowed_hosts`, the value of `admin.allowed.hosts`.
+pub fn is_own_host(name: &str, allowed_hosts: &[String]) -> bool {
+    name.parse::<IpAddr>().is_ok()
+        || name.eq_ignore_ascii_case("localhost")
+        || allowed_hosts
+            .iter()
+            .any(|one| one.eq_ignore_ascii_case(name))
 }
 
 // === impl WebOrigin ===
@@ -78,14 +88,14 @@ impl WebOrigin {
 
 impl Config {
     /// Whether `listener` rejects the pages of other sites. It does so if it is a WebSocket listener
-    /// that only its loopback address protects, because a browser lets any page reach that address.
+    /// that needs no login, because a browser lets any page into the networks that it can reach.
     pub fn checks_origins(&self, listener: &MqttListener) -> bool {
         let is_websocket = matches!(
             listener.transport,
             MqttTransport::WebSocket | MqttTransport::SecureWebSocket
         );
         let needs_login = self.security.enable && !admits_anonymous_mqtt(listener);
-        is_websocket && is_loopback(&listener.address) && !needs_login
+        is_websocket && !needs_login
     }
 
     /// Whether `mqtt.ws.allowed.origins` covers the value of an `Origin` header.
@@ -131,6 +141,16 @@ mod tests {
     }
 
     #[test]
+    fn a_listener_without_a_login_checks_origins_on_any_address() {
+        let config = Config::default();
+        let mut listeners = config.mqtt_listeners();
+        listeners.retain(|listener| listener.transport == MqttTransport::WebSocket);
+        let mut listener = listeners.remove(0);
+        listener.address = ([0, 0, 0, 0], 8083).into();
+        assert!(config.checks_origins(&listener));
+    }
+
+    #[test]
     fn an_entry_covers_its_scheme_host_and_port() {
         let mut config = Config::default();
         config.mqtt.ws_allowed_origins = vec!["https://App.example.com:443/".to_owned()];
@@ -148,7 +168,7 @@ mod tests {
 
     #[test]
     fn an_entry_that_could_never_match_is_invalid() {
-        assert!(are_origins("*, null, http://a:1"));
+        assert!(are_origins("*, null, file://, http://a:1"));
         for invalid in [
             "example.com",
             "https://*.example.com",

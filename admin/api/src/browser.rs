@@ -4,9 +4,8 @@
 //! resolve to the node (DNS rebinding) has the same origin, and is identified only by `Host`. With
 //! security on, such a page has no credentials, so `Host` is checked only without security.
 
-use std::net::IpAddr;
-
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
+use mainstem_config::is_own_host;
 
 use super::reply::Rejection;
 
@@ -93,10 +92,7 @@ pub(super) fn check(
         || text("referer").is_some()
         || text("sec-fetch-site").is_some()
         || text("user-agent").is_some_and(|agent| agent.starts_with("Mozilla/"));
-    let name = name_of(host);
-    // No other site controls the resolution of an IP address or of `localhost`.
-    let is_fixed = name.parse::<IpAddr>().is_ok() || name.eq_ignore_ascii_case("localhost");
-    if is_secured || !is_browser || is_fixed || is_listed(name) {
+    if is_secured || !is_browser || is_own_host(name_of(host), names) {
         Ok(())
     } else {
         Err(Rejection::UnknownHost)

@@ -229,7 +229,10 @@ pub(super) async fn import(mut call: Call) -> Reply {
         return Ok(as_json(&UsersImported::default()));
     }
     let imported = users.len();
-    let replaced = security.users().import(&call.caller, users).await?;
+    let importing = security
+        .users()
+        .import(&call.caller, users, body.keep_old_seconds);
+    let replaced = importing.await?;
     Ok(as_json(&UsersImported { imported, replaced }))
 }
 

@@ -117,6 +117,9 @@ pub struct UserSet {
 #[serde(deny_unknown_fields)]
 pub struct ImportUsers {
     pub users: Vec<HashedUser>,
+    /// The time for which a replaced password still logs in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_old_seconds: Option<std::num::NonZeroU32>,
     /// Checks the users and changes nothing.
     #[serde(default)]
     pub validate_only: bool,

@@ -9,6 +9,7 @@
 pub mod filter;
 mod handover;
 mod header_format;
+mod hidden_key;
 mod limits;
 mod message;
 pub mod presence;
@@ -33,6 +34,7 @@ use mainstem_record::{Offset, PartitionId};
 
 pub use handover::{Handovers, loses_topics, must_settle_before, shares_topics, topics_near};
 pub use header_format::HeaderFormat;
+pub use hidden_key::HiddenKey;
 pub use limits::{
     REPLAY_FILTER_BYTES_MAX, SENT_TOPIC_LEVELS_MAX, SHARED_BATCH_BYTES_MAX, SHARED_PAYLOAD_PART,
     USER_PROPERTIES_MAX,

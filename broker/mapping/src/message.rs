@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mainstem_broker_core::codec::{Reader, Writer};
 use mainstem_env::Timeline;
 
-use crate::{Author, topic::has_control_character};
+use crate::{Author, HiddenKey, topic::has_control_character};
 
 /// The bytes that a queued message is charged in addition to its payload, topic and properties.
 pub const QUEUED_OVERHEAD_BYTES: usize = 128;
@@ -46,6 +46,8 @@ pub struct Message {
     pub deadline_ms: Option<i64>,
     /// The publisher of a retained message, if security was on.
     pub author: Option<Box<Author>>,
+    /// The key of a Kafka producer's record, if the topic does not show it.
+    pub hidden_key: Option<Box<HiddenKey>>,
     /// True if the broker has derived the message from a Sparkplug birth.
     pub is_certificate: bool,
     encoded_properties: OnceLock<Bytes>,
@@ -207,6 +209,7 @@ impl Message {
             timestamp_ms,
             deadline_ms: expiry_ms.map(|expiry| timestamp_ms.saturating_add(expiry)),
             author: None,
+            hidden_key: None,
             is_certificate: false,
             encoded_properties: OnceLock::new(),
         }
@@ -258,6 +261,8 @@ impl Message {
     /// The bytes that the message is charged in a queue.
     #[inline]
     pub fn queued_bytes(&self) -> usize {
-        self.payload.len() + self.topic.len() + self.properties.heap_bytes() + QUEUED_OVERHEAD_BYTES
+        let key_bytes = self.hidden_key.as_ref().map_or(0, |key| key.0.len());
+        let text_bytes = self.topic.len() + key_bytes + self.properties.heap_bytes();
+        self.payload.len() + text_bytes + QUEUED_OVERHEAD_BYTES
     }
 }

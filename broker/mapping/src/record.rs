@@ -13,8 +13,8 @@ use mainstem_record::{
 use smallvec::SmallVec;
 
 use crate::{
-    HEADER_ERROR, HEADER_ROUTED, HEADER_TOPIC, HeaderFormat, Message, MessageProperties, QoS, User,
-    UserId,
+    HEADER_ERROR, HEADER_ROUTED, HEADER_TOPIC, HeaderFormat, HiddenKey, Message, MessageProperties,
+    QoS, User, UserId,
     header_format::read_number,
     limits::{SHARED_BATCH_BYTES_MAX, SHARED_PAYLOAD_PART},
     properties::{self, Name},
@@ -305,6 +305,15 @@ impl<'a> View<'a> {
         self.record.key.is_some()
     }
 
+    /// The key of a producer's record whose MQTT topic is `topic`, if that does not show the key.
+    #[inline]
+    pub fn hidden_key(&self, topic: &str) -> Option<HiddenKey> {
+        if self.is_mqtt {
+            return None;
+        }
+        HiddenKey::of(topic, self.record.key?)
+    }
+
     /// The RETAIN flag, which only an MQTT publish has.
     #[inline]
     pub fn retain(&self) -> bool {
@@ -384,13 +393,14 @@ impl<'a> View<'a> {
             properties.origin_ms = Some(self.record.timestamp.0);
         }
 
-        let message = Message::new(
+        let mut message = Message::new(
             topic.to_owned(),
             payload,
             (self.qos(), self.retain()),
             properties,
             self.record.arrival.0,
         );
+        message.hidden_key = self.hidden_key(topic).map(Box::new);
         (message, dropped)
     }
 }

@@ -6,7 +6,9 @@ use crate::{
 };
 
 /// The first level of a replay.
-const REPLAY_LEVEL: &str = "$replay";
+pub const REPLAY_LEVEL: &str = "$replay";
+/// The filter of the ACL that grants history.
+pub const ALL_REPLAYS: &str = "$replay/#";
 
 /// The FROM of a replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

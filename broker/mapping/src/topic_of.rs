@@ -287,7 +287,7 @@ fn fnv1a<'b>(bytes: impl Iterator<Item = &'b u8>) -> u64 {
 }
 
 /// Whether a Kafka producer's key can follow its Kafka topic in a topic name.
-fn is_usable_key(key: &str) -> bool {
+pub(crate) fn is_usable_key(key: &str) -> bool {
     topic::is_safe_name(key) && topic::level_count(key) < SENT_TOPIC_LEVELS_MAX
 }
 

@@ -9,7 +9,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll, Waker},
     time::Duration,
@@ -59,6 +59,10 @@ pub struct Admitted {
     live: Arc<LiveLogin>,
 }
 
+/// Tells a listing whether a connection's password has been replaced, and is kept for a while.
+#[derive(Clone)]
+pub struct PasswordAge(Arc<LiveLogin>);
+
 struct AdmissionShared {
     core: Arc<Core>,
     users: Users,
@@ -78,6 +82,8 @@ struct LiveLogin {
     user_id: OnceLock<UserId>,
     /// The password of the latest login or re-authentication, if that is a stored user's.
     password_id: Mutex<Option<PasswordId>>,
+    /// Whether that password was the kept one at the last check.
+    is_password_old: AtomicBool,
     /// Whether the login service admitted the user. Such a login holds only while no stored user
     /// has the name.
     is_of_service: bool,
@@ -156,6 +162,7 @@ impl Admission {
                 caller: Mutex::new(caller.clone()),
                 user_id: login.user_id.map(OnceLock::from).unwrap_or_default(),
                 password_id: Mutex::new(login.password_id),
+                is_password_old: AtomicBool::new(false),
                 is_of_service: login.is_of_service,
                 certificate_names: certificate_names.into(),
                 revocation: OnceLock::new(),
@@ -250,7 +257,10 @@ impl AdmissionShared {
             return false;
         };
 
-        let Some((_, period)) = ids.kept.filter(|(kept, _)| *kept == used) else {
+        let kept = ids.kept.filter(|(kept, _)| *kept == used);
+        live.is_password_old
+            .store(kept.is_some(), Ordering::Relaxed);
+        let Some((_, period)) = kept else {
             return ids.current != used;
         };
         let env = &self.core.env;
@@ -338,6 +348,10 @@ impl Admitted {
         self.revocation().or_else(|| self.shared.check(&self.live))
     }
 
+    pub fn password_age(&self) -> PasswordAge {
+        PasswordAge(self.live.clone())
+    }
+
     /// Binds the connection to the password of a re-authentication, so that it outlasts the password
     /// of its first login.
     pub fn set_password_id(&self, password_id: Option<PasswordId>) {
@@ -356,5 +370,13 @@ impl Admitted {
 impl Drop for Admitted {
     fn drop(&mut self) {
         self.shared.connections.lock().remove(&self.number);
+    }
+}
+
+// === impl PasswordAge ===
+
+impl PasswordAge {
+    pub fn is_old(&self) -> bool {
+        self.0.is_password_old.load(Ordering::Relaxed)
     }
 }

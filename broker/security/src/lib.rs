@@ -49,7 +49,7 @@ pub use mainstem_metadata::security::{
 
 use self::super_users::check_may_change;
 pub use self::{
-    admission::{Admission, Admitted, Revocation},
+    admission::{Admission, Admitted, PasswordAge, Revocation},
     audit::{AUDIT_TARGET, Audit, rfc3339},
     authenticate::{
         ANSWER_BYTES_MAX, Authenticator, CertificateNames, HttpsGet, HttpsPost, Login, LoginError,

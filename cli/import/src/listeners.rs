@@ -321,6 +321,12 @@ impl<'a> Listener<'a> {
             (true, true) => "wss",
         };
         settings.set(&self.key("transport"), transport);
+        if self.protocol() == "websockets" && self.needs_no_login(settings)? {
+            settings.set("mqtt.ws.allowed.origins", "*");
+            let text = "as in Mosquitto, the pages of any site may use it without a login: list \
+                        your own sites in mqtt.ws.allowed.origins instead of *";
+            self.note(settings, text);
+        }
 
         if let Some(line) = self.take("max_connections") {
             let most = line.number::<i32>()?;
@@ -369,6 +375,11 @@ impl<'a> Listener<'a> {
             self.note(settings, text);
         }
         Ok(())
+    }
+
+    fn needs_no_login(&self, settings: &Settings) -> Result<bool, Failure> {
+        let needs_certificate = self.has("certfile") && self.is_set("require_certificate")?;
+        Ok(!settings.has_security || (self.allows_anonymous && !needs_certificate))
     }
 
     /// Sets where the listener's users and client ids come from.

@@ -21,8 +21,8 @@ const QOS0_BACKLOG_MAX: i64 = 1_000_000;
 const DENIED_NOTE: &str = "as in Mosquitto, an MQTT 3 publish that the ACLs deny is acknowledged \
     and dropped. mqtt.v3.refusal = \"disconnect\" closes the connection instead";
 const HISTORY_NOTE: &str = "as in Mosquitto, a subscriber gets no history. To allow $replay/FROM/FILTER, \
-    remove mqtt.max.replays.per.client = 0: the right to read a topic then includes the messages that \
-    were published before the subscription";
+    remove mqtt.max.replays.per.client = 0: without security, every client can then read the \
+    messages that were published before its subscription";
 
 /// Numeric options, each with the corresponding key and the key's range. To Mosquitto, a value that
 /// is below the range and not positive means "no limit".
@@ -119,10 +119,10 @@ impl Settings {
         if settings.has_security {
             settings.security(source, dir)?;
             settings.notes.push(DENIED_NOTE.to_owned());
+        } else {
+            settings.set("mqtt.max.replays.per.client", 0);
+            settings.notes.push(HISTORY_NOTE.to_owned());
         }
-
-        settings.set("mqtt.max.replays.per.client", 0);
-        settings.notes.push(HISTORY_NOTE.to_owned());
         Ok(settings)
     }
 

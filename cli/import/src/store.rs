@@ -183,7 +183,7 @@ async fn store_security(
         })
         .collect();
     if !hashed.is_empty() {
-        users.import(admin, hashed).await?;
+        users.import(admin, hashed, None).await?;
     }
 
     for user in source.users.values() {

@@ -58,8 +58,7 @@ pub(crate) enum AclAction {
     /// Nothing changes if a line is bad, or would grant other rights here than in Mosquitto. `topic`
     /// lines become filter rules of their `user` (before any: User:ANONYMOUS), `pattern` lines of
     /// User:*, and `deny` is Deny All. User:* also gets Read on the group prefix mqtt:, for shared
-    /// subscriptions. No ACL is removed. Unless the nodes have mqtt.max.replays.per.client=0, the
-    /// right to read a topic includes its history.
+    /// subscriptions. No ACL is removed.
     Import {
         /// The ACL file.
         #[arg(long, value_name = "FILE", value_parser = path())]

@@ -125,6 +125,10 @@ pub(crate) enum UserAction {
         emqx: Option<PathBuf>,
         #[command(flatten)]
         hashes: HashArguments,
+        /// Let each replaced password log in beside the new one for this time, such as 7d, and close
+        /// its connections only then. A number counts seconds.
+        #[arg(long, value_name = "DURATION", value_parser = units::positive_seconds)]
+        keep_old: Option<NonZeroU32>,
     },
 }
 
@@ -235,12 +239,16 @@ fn line(user: &User) -> String {
     format!("name={name} roles={roles} credentials={credentials}")
 }
 
-fn import_mosquitto(options: &ConnectionOptions, path: &Path) -> Result<ExitCode, CommandError> {
+fn import_mosquitto(
+    options: &ConnectionOptions,
+    path: &Path,
+    keep_old: Option<NonZeroU32>,
+) -> Result<ExitCode, CommandError> {
     let client = Client::for_secrets(options)?;
     let file = input::import_file(path)?;
     let users = mainstem_mosquitto::parse_passwords(&file)
         .map_err(|lines| CommandError::import(path, lines))?;
-    import(options, &client, path, &users, |line, text| {
+    import(options, &client, path, &users, keep_old, |line, text| {
         CommandError::import(path, BadLines(vec![LineNote { line, text }]))
     })
 }
@@ -249,6 +257,7 @@ fn import_emqx(
     options: &ConnectionOptions,
     path: &Path,
     hashes: &HashArguments,
+    keep_old: Option<NonZeroU32>,
 ) -> Result<ExitCode, CommandError> {
     let scheme = hashes
         .scheme()
@@ -267,6 +276,7 @@ fn import_emqx(
         &client,
         path,
         &Vec::from_iter(users),
+        keep_old,
         |index, text| CommandError::file(path, format!("{}: {text}", found[index].place)),
     )?;
 
@@ -286,6 +296,7 @@ fn import(
     client: &Client,
     path: &Path,
     users: &[PasswordLine],
+    keep_old: Option<NonZeroU32>,
     bad_line: impl Fn(usize, String) -> CommandError,
 ) -> Result<ExitCode, CommandError> {
     if users.is_empty() {
@@ -294,16 +305,17 @@ fn import(
 
     // The node has additional checks, so all users are validated before any user is written.
     for batch in users.chunks(IMPORT_BATCH_USERS) {
-        send(client, batch, true).map_err(|error| with_line(error, batch, &bad_line))?;
+        send(client, batch, keep_old, true).map_err(|error| with_line(error, batch, &bad_line))?;
     }
 
     let mut total = UsersImported::default();
     for batch in users.chunks(IMPORT_BATCH_USERS) {
-        let sent = send(client, batch, false).map_err(|error| CommandError::Interrupted {
-            done: total.imported,
-            all: users.len(),
-            source: Box::new(error),
-        })?;
+        let sent =
+            send(client, batch, keep_old, false).map_err(|error| CommandError::Interrupted {
+                done: total.imported,
+                all: users.len(),
+                source: Box::new(error),
+            })?;
         total.imported += sent.imported;
         total.replaced += sent.replaced;
     }
@@ -321,6 +333,7 @@ fn import(
 fn send(
     client: &Client,
     batch: &[PasswordLine],
+    keep_old_seconds: Option<NonZeroU32>,
     validate_only: bool,
 ) -> Result<UsersImported, CommandError> {
     let users = batch.iter().map(|user| HashedUser {
@@ -329,6 +342,7 @@ fn send(
     });
     let body = ImportUsers {
         users: users.collect(),
+        keep_old_seconds,
         validate_only,
     };
     client.post("/api/v1/users/import", &body)
@@ -396,10 +410,11 @@ impl Action for UserAction {
                 mosquitto,
                 emqx,
                 hashes,
+                keep_old,
             } => match (mosquitto, emqx) {
-                (Some(path), _) => import_mosquitto(options, path),
-                (None, Some(path)) => import_emqx(options, path, hashes),
-                (None, None) => sheet.run(options),
+                (Some(path), _) => import_mosquitto(options, path, *keep_old),
+                (None, Some(path)) => import_emqx(options, path, hashes, *keep_old),
+                (None, None) => sheet.run(options, *keep_old),
             },
         }
     }

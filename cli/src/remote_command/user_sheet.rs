@@ -2,6 +2,7 @@
 //! saves the generated passwords before the first user is stored.
 
 use std::{
+    num::NonZeroU32,
     path::{Path, PathBuf},
     process::ExitCode,
 };
@@ -75,7 +76,11 @@ fn show_plan(options: &ConnectionOptions, users: &[PlannedUser]) -> Result<ExitC
     })
 }
 
-fn apply(client: &Client, users: &[PlannedUser]) -> Result<Provisioned, CommandError> {
+fn apply(
+    client: &Client,
+    users: &[PlannedUser],
+    keep_old_seconds: Option<NonZeroU32>,
+) -> Result<Provisioned, CommandError> {
     let mut total = Provisioned::default();
     let mut progress = ProgressLines::new();
     let all = users.len();
@@ -83,6 +88,7 @@ fn apply(client: &Client, users: &[PlannedUser]) -> Result<Provisioned, CommandE
     for batch in users.chunks(BATCH_USERS_MAX) {
         let body = ApplyImport {
             users: batch.to_vec(),
+            keep_old_seconds,
         };
         let stored = client.post("/api/v1/users/import/apply", &body);
         let stored: Provisioned = stored.map_err(|error| {
@@ -122,7 +128,11 @@ fn apply(client: &Client, users: &[PlannedUser]) -> Result<Provisioned, CommandE
 }
 
 impl SheetArguments {
-    pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+    pub(super) fn run(
+        &self,
+        options: &ConnectionOptions,
+        keep_old: Option<NonZeroU32>,
+    ) -> Result<ExitCode, CommandError> {
         let usage = |text: &str| CommandError::Usage(text.to_owned());
         let file = self
             .file
@@ -164,7 +174,7 @@ impl SheetArguments {
             }
         }
 
-        let total = apply(&client, &users)?;
+        let total = apply(&client, &users, keep_old)?;
         let summary = format!(
             "added {}, changed {}, and left {} unchanged",
             output::counted(total.added, "user"),

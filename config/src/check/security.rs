@@ -91,7 +91,7 @@ pub(crate) fn security_warnings(config: &Config) -> Vec<(&'static str, Problem)>
     if serves_clients && !checks_origins && !config.mqtt.ws_allowed_origins.is_empty() {
         ignored(
             crate::origin::KEY,
-            "it applies to WebSocket listeners on loopback that need no login, and there is none",
+            "it applies to WebSocket listeners that need no login, and there is none",
         );
     }
 

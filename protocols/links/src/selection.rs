@@ -96,6 +96,19 @@ impl Selection {
         found
     }
 
+    /// Whether the filters of an MQTT link may match records of a topic that is open to it.
+    pub(crate) fn reads(&self, image: &Image, topic: &Topic) -> bool {
+        let id = PartitionId {
+            topic: topic.id,
+            index: PartitionIndex(0),
+        };
+        self.view.as_ref().is_some_and(|view| {
+            !topic.internal
+                && view.is_readable(topic)
+                && view.first_offset(image, topic, id).is_some()
+        })
+    }
+
     /// Whether `mqtt.access` lets the link read a topic.
     pub(crate) fn is_open(&self, topic: &Topic) -> bool {
         self.view

@@ -174,6 +174,7 @@ def test_a_filter_rule_gives_only_the_mqtt_view_of_its_topics(root):
     publish(root, "farm/mine/1", "farm/theirs/1", "farm/mine/2", "town/mine/1")
     assert user.get_status("/records", filter="#") == 403
     user.rule("allow", "read", "mqtt:farm/mine/#")
+    user.rule("allow", "read", "mqtt:$replay/#")
     for direction in ("forward", "backward"):
         items = user.records(filter="#", limit=1, direction=direction)
         assert sorted(values(items)) == [b"farm/mine/1", b"farm/mine/2"]

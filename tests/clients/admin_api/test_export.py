@@ -97,7 +97,8 @@ def test_a_user_imported_at_a_gateway_exports_at_each_node_what_is_not_denied(re
     request.session.clusters.append(cluster)
     first = cluster.start().nodes[1]
     first.allow("Role:analyst", "describe", "--cluster")
-    first.allow("Role:analyst", "read", "--mqtt", "site/#")
+    for topic_filter in ("site/#", "$replay/#"):
+        first.allow("Role:analyst", "read", "--mqtt", topic_filter)
     first.deny("Role:analyst", "read", "--mqtt", "site/secret")
     api = Api(first)
     api.post("/topics/create", name="site", partitions=3)

@@ -140,7 +140,8 @@ def test_empty_lists_admit_hidden_entries_and_their_commands_run_once_filled_in(
 def test_who_may_only_subscribe_gets_only_the_mqtt_view(visit, node):
     password = node.add_user("subscriber")
     node.allow("User:subscriber", "describe", "--cluster")
-    node.allow("User:subscriber", "read", "--mqtt", "cameras/gate")
+    for topic_filter in ("cameras/gate", "$replay/#"):
+        node.allow("User:subscriber", "read", "--mqtt", topic_filter)
     for topic in ("cameras/office", "cameras/gate"):
         Api(node).post("/mqtt/publish", topic=topic, payload={"text": "x" * 5000 + "end"}, qos=1)
     console = visit(node)

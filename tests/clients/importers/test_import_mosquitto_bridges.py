@@ -49,7 +49,7 @@ def test_a_comment_may_follow_a_value(tmp_path):
     assert done.returncode == 0, done.stderr
     assert "left out" not in done.stdout and "link resume b" in done.stdout
     written = (tmp_path / "node/mainstem.toml").read_text()
-    assert all(text in written for text in (':1"', '"ws"', "1209600")), written
+    assert all(text in written for text in (':1"', '"ws"', "1209600", 'mqtt.ws.allowed.origins = "*"')), written
 
 
 def test_quotes_belong_to_a_password_and_let_a_topic_have_spaces(tmp_path):

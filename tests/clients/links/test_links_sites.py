@@ -226,6 +226,30 @@ def test_every_node_of_a_secured_centre_lists_a_site_behind_a_gateway(request, b
     cluster.kill()
 
 
+def test_a_report_names_no_topic_outside_the_links_filters(make_broker, broker, api):
+    site = make_broker("two-faults", restartable=True)
+    for topic in ("meters", "payroll"):
+        publish_all(site, f"{topic}/1", ["rots"] * 3)
+    # A restart seals the segments.
+    site.restart().stop()
+    for file in site.data_dir.glob("log/partitions/*/*/*.log"):
+        file.write_bytes(file.read_bytes().replace(b"rots", b"ROTS", 1))
+    site.start()
+
+    def has_both_faults():
+        for topic in ("meters", "payroll"):
+            Api(site).get_status("/records", topic=topic)
+        return len(site.status()["degraded"]) == 2
+
+    until(has_both_faults, lambda: f"two faults, not {site.status()['degraded']}", LIMIT_S, every_s=0.2)
+    url = f"mqtt://{broker.host}:{broker.mqtt_port}"
+    with linked(site, "up", "--url", url, "--out", "meters/#", "--client-id", "rome"):
+        faults = wait_site(api, "rome")["faults"]
+    assert sorted(fault.split(":")[0] for fault in faults) == ["partition (hidden)-0", "partition meters-0"]
+    assert "payroll" not in str(faults)
+    site.stop()
+
+
 def test_mosquitto_gets_no_report(broker, tmp_path):
     with mosquitto(tmp_path) as remote, device(remote) as watcher:
         watcher.subscribe("$link/#", qos=1)

@@ -282,7 +282,7 @@ def test_limits_per_session_and_per_node(broker, connect, t):
 
 def test_it_is_authorized_as_its_filter(secured, t):
     site = Site(secured, t)
-    user, admin = site.user("reader", "read", f"{t}/open/#"), site.connect()
+    user, admin = site.user("reader", "read", f"{t}/open/#", "$replay/#"), site.connect()
     site.deny(user, "read", f"{t}/open/secret")
     for topic in ("closed", "open/a", "open/secret", "open/end"):
         admin.store(f"{t}/{topic}")

@@ -4,6 +4,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from playwright.sync_api import expect
 
 from differential.cases.shapes import scram_credential
 from harness.api import Api, Rejected, Tail
@@ -11,7 +12,7 @@ from harness.gateways import Gateways
 from harness.kafka_connection import errors, logged_in
 from harness.mqtt_auth import RE_AUTHENTICATE, Scram, auth_packet, connect, dial, last_words
 from harness.packet_client import AUTH, CONNACK
-from harness.secured import basic
+from harness.secured import ADMIN, basic
 from harness.secured_cluster import KafkaLogin, SecuredCluster
 from harness.wait import until
 from security.test_security_login import challenged, finish, imported, log_in, log_in_by_scram
@@ -189,7 +190,60 @@ def test_kafkas_request_closes_nothing_until_the_next_change(node, name):
     assert last_words(first) == NOT_AUTHORIZED
 
 
+@pytest.mark.parametrize("new", ["new", None])
+def test_kafkas_change_of_one_mechanism_ends_a_password_for_both(node, name, new):
+    Api(node).post("/users/add", name=name, password="old", roles=["ward"])
+    client = connected(node, name, "old")
+    if new:
+        alter_scram(node, name, new)
+        assert log_in(node, name, new) == 0
+    else:
+        with logged_in(node) as admin:
+            assert not errors(admin.call("AlterUserScramCredentials v0", deletions=[{"name": name, "mechanism": 1}]))
+        assert last_words(client) == NOT_AUTHORIZED
+
+    assert log_in(node, name, "old") == BAD_CREDENTIALS
+    (user,) = (user for user in Api(node).get("/users")["users"] if user["name"] == name)
+    assert user["roles"] == ["ward"]
+
+
 # === keeping the old password ===
+
+
+@pytest.mark.parametrize("kind", ["csv", "hashes"])
+def test_an_import_keeps_the_old_password_and_listings_show_who_uses_it(node, name, kind, tmp_path, visit):
+    def marked():
+        lines = node.cli("mqtt", "clients").stdout.splitlines()
+        return [line.split()[0] for line in lines if name in line and line.endswith(" old_password=true")]
+
+    add(node, name, "old")
+    late = connected(node, name, "old", f"{name}-late")
+    assert marked() == []
+
+    file = tmp_path / "users"
+    if kind == "csv":
+        file.write_text(f"name,password\n{name},new\n")
+        node.cli("user", "import", file, "--keep-old", "7d")
+    else:
+        file.write_text(f"{name}:{imported(name, 'new')['hash']}\n")
+        node.cli("user", "import", "--mosquitto", file, "--keep-old", "7d")
+    assert (log_in(node, name, "old"), log_in_by_scram(node, name, "old")) == (0, 0)
+
+    moved = connected(node, name, "new", f"{name}-moved")
+    until(lambda: log_in_by_scram(node, name, "new") == 0, "the new password serves SCRAM")
+    assert (log_in(node, name, "old"), log_in_by_scram(node, name, "old")) == (0, 0)
+    until(lambda: marked() == [f"client_id={name}-late"], marked)
+
+    console = visit(node)
+    console.open("/devices")
+    console.log_in(ADMIN, node.admin_password)
+    expect(console.row("Devices", f"{name}-late")).to_contain_text("Old password")
+    expect(console.row("Devices", f"{name}-moved")).not_to_contain_text("Old password")
+
+    passwd(node, name, "new")
+    assert last_words(late) == NOT_AUTHORIZED
+    moved.ping()
+    moved.close()
 
 
 @pytest.mark.parametrize("is_generated", [True, False])

@@ -292,6 +292,8 @@ def test_the_first_rule_decides_between_stored_denies_and_allows(site, device):
     assert [client.publish(topic, b"x") for topic in topics] == [NOT_AUTHORIZED] * 4 + [0] * 3
     assert client.publish(f"{at}/own/a", b"x", retain=True) == NOT_AUTHORIZED
     assert client.subscribe(f"{at}/low", f"$share/g/{at}/own/a", f"$replay/earliest/{at}/id-d") == [NOT_AUTHORIZED] * 3
+    assert client.subscribe(f"$replay/earliest/{at}/#") == [NOT_AUTHORIZED]
+    site.allow(at, "read", "$replay/#")
     assert client.subscribe(f"$replay/earliest/{at}/#") == [1]
     for topic in topics:
         admin.store(topic)

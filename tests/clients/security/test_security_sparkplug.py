@@ -331,6 +331,7 @@ def test_a_certificate_is_withheld_like_its_publishers_retained_messages(make_se
 def test_a_denied_device_neither_adds_a_gap_nor_hides_one(site, node):
     user = site.user("reader", "read", "spBv1.0/zone/#")
     site.deny(user, "read", "spBv1.0/zone/+/e/secret")
+    site.allow(user, "read", "$replay/#")
     node.allow(f"User:{user}", "describe", "--cluster")
     edge = site.connect()
     for seq, kind, device_id, metrics in (

@@ -1,4 +1,4 @@
-"""A WebSocket listener that only loopback protects rejects the pages of other sites."""
+"""A WebSocket listener that needs no login rejects the pages of other sites."""
 
 import http.client
 from contextlib import closing
@@ -8,7 +8,7 @@ import pytest
 from harness.broker import Broker, free_ports
 from harness.wait import until
 
-SETTINGS = {"mqtt.ws.allowed.origins": "https://dashboard.example"}
+SETTINGS = {"mqtt.ws.allowed.origins": "https://dashboard.example,file://", "admin.allowed.hosts": "box.example"}
 BROWSER = {"User-Agent": "Mozilla/5.0 (X11; Linux x86_64)"}
 OTHER_PAGE = {**BROWSER, "Origin": "https://shop.example"}
 UPGRADE = {
@@ -35,6 +35,9 @@ def upgrade(port, headers):
         {**BROWSER, "Origin": "http://localhost:3000"},
         {**BROWSER, "Origin": "http://[::1]:8080"},
         {**BROWSER, "Origin": "https://dashboard.example"},
+        {**BROWSER, "Origin": "file://"},
+        {**BROWSER, "Host": "192.0.2.1:8083", "Origin": "http://192.0.2.1:1880"},
+        {**BROWSER, "Host": "box.example:8083", "Origin": "https://box.example"},
         {"User-Agent": "Go-http-client/1.1", "Origin": "https://shop.example"},
         # Paho, behind a reverse proxy.
         {"Host": "broker.example", "Origin": "https://broker.example:8443"},
@@ -54,6 +57,7 @@ def test_own_pages_listed_pages_and_libraries_connect(broker, headers):
         # The site has pointed its own name at loopback.
         {**BROWSER, "Host": "shop.example:8083", "Origin": "http://shop.example:8083"},
         {"Origin": "https://shop.example"},
+        {**BROWSER, "Host": "192.0.2.1:8083", "Origin": "http://192.0.2.2"},
     ],
 )
 def test_other_pages_are_rejected_and_the_log_names_the_key(broker, headers):

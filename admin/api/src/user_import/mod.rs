@@ -65,6 +65,9 @@ pub struct BadRow {
 #[serde(deny_unknown_fields)]
 pub struct ApplyImport {
     pub users: Vec<PlannedUser>,
+    /// The time for which a replaced password still logs in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_old_seconds: Option<std::num::NonZeroU32>,
 }
 
 /// Compares the rows of one file with the stored users.
@@ -121,7 +124,9 @@ pub(super) async fn apply(mut call: Call) -> Reply {
         .collect();
     crate::slips::check(&call, found).await?;
 
-    let stored = security.users().provision(&call.caller, body.users);
+    let stored = security
+        .users()
+        .provision(&call.caller, body.users, body.keep_old_seconds);
     Ok(as_json(&stored.await?))
 }
 

@@ -188,8 +188,9 @@ pub fn doubts(acl: &Acl) -> Vec<&'static str> {
              --mqtt FILTER and --group mqtt:G",
         ),
         (
-            filter.starts_with("$replay/"),
-            "this rule does not apply to replays: $replay/.../FILTER is checked as --mqtt FILTER",
+            filter.starts_with("$replay/") && filter != "$replay/#",
+            "only $replay/# allows replays, and any Deny under $replay denies all of them; limit \
+             their topics by rules on the plain filter",
         ),
         (
             acl.principal.contains('*') && !matches!(&*acl.principal, "User:*" | "Role:*"),

@@ -118,6 +118,7 @@ impl Viewer {
             self.lens.name(&self.topic, self.id, record, is_mqtt, name)
                 && topic::matches(filter, name)
                 && self.lens.may_read(name, &self.topic)
+                && !self.lens.denies_key(record, is_mqtt, name)
         })
     }
 

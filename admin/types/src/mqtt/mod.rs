@@ -91,6 +91,10 @@ pub struct Client {
     /// The number of messages in the session's memory queue. Messages that are yet to be read from
     /// the log are not counted.
     pub queued: usize,
+    /// True if the client has logged in with a password that has been replaced, and is kept for a
+    /// while.
+    #[serde(default)]
+    pub old_password: bool,
 }
 
 /// An MQTT session, online or offline, as the admin API shows it.

@@ -273,7 +273,9 @@ impl BacklogCount<'_> {
         let (message, _) = record.view.message(name, &Source { batch });
         let qos = qos.min(message.qos);
         let is_denied = self.rights.as_ref().is_some_and(|rights| {
+            let key = message.hidden_key.as_deref();
             !rights.may_read(name, Some(&topic.name))
+                || key.is_some_and(|key| rights.denies_key(name, key))
                 || mapping::is_misrouted(&core.image(), name, &topic.name)
         });
         if qos == QoS::AtMostOnce || is_denied || message.has_expired(&core.env.timeline()) {

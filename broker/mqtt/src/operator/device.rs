@@ -88,9 +88,9 @@ impl MqttAdmin {
             self.measure_shared_of(caller, &mut device).await;
             if let (Some(rules), Some(backlog)) = (&self.0.rules, &mut device.backlog) {
                 let rights = rules.compile(caller);
-                backlog
-                    .oldest
-                    .retain(|waiting| rights.may_read(&waiting.topic, Some(&waiting.kafka_topic)));
+                backlog.oldest.retain(|waiting| {
+                    rights.may_read_any_key(&waiting.topic, Some(&waiting.kafka_topic))
+                });
             }
 
             Ok(device)

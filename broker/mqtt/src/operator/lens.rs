@@ -8,7 +8,9 @@ use mainstem_admin_types::{
     mqtt::{MqttView, Properties},
 };
 use mainstem_broker_core::Caller;
-use mainstem_broker_mapping::{self as mapping, MessageProperties, Source, TopicOf, View, topic};
+use mainstem_broker_mapping::{
+    self as mapping, MessageProperties, Source, TopicOf, View, replay::ALL_REPLAYS, topic,
+};
 use mainstem_broker_mqtt_base::{is_guarded_certificate, is_readable, is_reserved_for_presence};
 use mainstem_broker_security::MqttRights;
 use mainstem_env::BoxFuture;
@@ -60,8 +62,8 @@ impl MqttAdmin {
 }
 
 impl Lens {
-    /// Returns the Kafka topics that may hold messages that the caller gets by `filter`, ordered by
-    /// name. Fails if the filter is invalid or denied.
+    /// Returns the Kafka topics that may hold messages that a replay of `filter` would give the
+    /// caller, ordered by name. Fails if the filter is invalid or denied.
     pub fn topics(&self, caller: &Caller, filter: &str) -> Result<Vec<Arc<Topic>>, Error> {
         check_filter(filter)?;
         if topic::is_reserved(filter) {
@@ -81,6 +83,16 @@ impl Lens {
             let text = format!("{principal} is not allowed to subscribe to this filter");
             return Err(Error::Denied(text));
         }
+        if let Some((rules, rights)) = self.parts.rules.as_ref().zip(rights)
+            && !rights.may_replay_some(filter)
+        {
+            rules.audit_denial(caller, "read", ALL_REPLAYS);
+            let principal = &caller.principal;
+            return Err(Error::Denied(format!(
+                "{principal} is not allowed to read stored messages, which needs Read on the MQTT \
+                 filter {ALL_REPLAYS} or on their Kafka topic"
+            )));
+        }
 
         let parts = &self.parts;
         let image = &self.image;
@@ -93,6 +105,7 @@ impl Lens {
                     .iter()
                     .any(|granted| parts.router.is_relevant(image, granted, topic))
                     && self.shows(topic)
+                    && rights.is_none_or(|rights| rights.may_replay(&topic.name))
             });
         Ok(topics.cloned().collect())
     }
@@ -129,6 +142,14 @@ impl Lens {
         self.rights
             .as_ref()
             .is_none_or(|rights| rights.may_read(name, Some(&topic.name)))
+    }
+
+    /// Whether a Deny covers a record by a key that its MQTT topic `name` does not show.
+    pub fn denies_key(&self, record: &RecordView<'_>, is_mqtt: bool, name: &str) -> bool {
+        self.rights.as_ref().is_some_and(|rights| {
+            let key = View::new(record, is_mqtt).hidden_key(name);
+            key.is_some_and(|key| rights.denies_key(name, &key))
+        })
     }
 
     /// Finds the births that name the aliases in a chunk of `topic`, as far as the caller may read them.

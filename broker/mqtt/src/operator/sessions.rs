@@ -99,6 +99,11 @@ impl View {
             connected_at_ms: details.connected_at_ms,
             in_flight,
             queued: state.inbox().queued(),
+            old_password: details
+                .info
+                .password_age
+                .as_ref()
+                .is_some_and(|age| age.is_old()),
         });
 
         api::Session {

@@ -183,7 +183,7 @@ impl MqttAdmin {
                     parts.router.read_from(&image, name)
                 };
                 let store = stored_in.and_then(|stored_in| image.topic(stored_in));
-                rights.may_read(name, stored_in)
+                rights.may_read_any_key(name, stored_in)
                     && store.is_none_or(|store| is_readable(&parts.core, store))
             };
             if !is_allowed {

@@ -54,9 +54,14 @@ enum StoredIn {
 }
 
 /// Returns the MQTT topic on which a reader of `message` needs Read: for a certificate, the topic of
-/// its birth. Returns `None` if `rights` deny the certificate's own topic.
+/// its birth. Returns `None` if `rights` deny the certificate's own topic, or the record's key.
 #[inline]
 fn topic_to_read<'a>(rights: &MqttRights, message: &'a Message) -> Option<&'a str> {
+    if let Some(key) = &message.hidden_key
+        && rights.denies_key(&message.topic, key)
+    {
+        return None;
+    }
     if !message.is_certificate {
         return Some(&message.topic);
     }
@@ -171,6 +176,13 @@ impl SessionRights {
                 .is_some_and(|topic| self.rights.may_deliver(topic, stored_in, qos))
             && rules.is_authorized(message, stored_in)
     }
+
+    /// Whether the ACLs allow this session to get a message from the history of the Kafka topic `id`.
+    pub(crate) fn may_replay(&mut self, rules: &Rules, message: &Message, id: TopicId) -> bool {
+        let core = &*rules.core;
+        let stored_in = StoredIn::cached(&mut self.last, core, id).name(core, message);
+        stored_in.is_some_and(|stored_in| self.rights.may_replay(stored_in))
+    }
 }
 
 // === impl Rules ===
@@ -219,7 +231,8 @@ impl Rules {
     ) -> bool {
         let store = StoredIn::of(&self.core.image(), id);
         !store.withholds(&self.core, message)
-            && rights.may_read(&message.topic, store.name(&self.core, message))
+            && topic_to_read(rights, message)
+                .is_some_and(|topic| rights.may_read(topic, store.name(&self.core, message)))
     }
 
     /// Whether no subscriber gets a retained message, because the publisher is removed or lacks

@@ -9,20 +9,24 @@
 //! session has other subscriptions, the member sends [`Request::Rewind`] and discards the
 //! deliveries that are still in flight.
 
-use std::{ops::AddAssign, sync::Arc};
+use std::{borrow::Cow, ops::AddAssign, sync::Arc};
 
 use bytes::Bytes;
 use mainstem_broker_core::{
     codec::{Decode, Encode, Input, Output, Reader, Varint, Writer, layout},
     share::Outcome,
 };
-use mainstem_broker_mapping::{Message, MessageProperties, QoS};
+use mainstem_broker_mapping::{HiddenKey, Message, MessageProperties, QoS};
 use mainstem_record::{Offset, PartitionId};
 
 use crate::session::records::Take;
 
 /// The format version of the messages between shared subscription members and coordinators.
 pub(super) const VERSION: u8 = 1;
+
+/// The last user property of a message that has a [`HiddenKey`]. No node sends a name with a control
+/// character to a client, whatever its release.
+const HIDDEN_KEY_PROPERTY: &str = "\0key";
 
 /// The id of one attempt of a member to join a shared subscription, unique at the member's node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -238,7 +242,12 @@ impl Delivered {
     fn write(message: &Message, writer: &mut Writer) {
         writer.text(&message.topic).bytes(&message.payload);
         writer.u8(message.qos as u8).u8(message.retain.into());
-        message.properties.write(writer);
+        let mut properties = Cow::Borrowed(&message.properties);
+        if let Some(key) = &message.hidden_key {
+            let property = (HIDDEN_KEY_PROPERTY.to_owned(), key.0.to_string());
+            properties.to_mut().user.push(property);
+        }
+        properties.write(writer);
         writer.i64(message.timestamp_ms);
     }
 
@@ -247,13 +256,13 @@ impl Delivered {
         // Copy the payload, so that a queued message does not keep the whole body in memory.
         let payload = Bytes::copy_from_slice(reader.bytes()?);
         let flags = (QoS::read(reader)?, reader.bool()?);
-        let message = Message::new(
-            topic,
-            payload,
-            flags,
-            MessageProperties::read(reader)?,
-            reader.i64()?,
-        );
+        let mut properties = MessageProperties::read(reader)?;
+        let key = properties
+            .user
+            .pop_if(|(name, _)| name == HIDDEN_KEY_PROPERTY);
+
+        let mut message = Message::new(topic, payload, flags, properties, reader.i64()?);
+        message.hidden_key = key.map(|(_, key)| Box::new(HiddenKey(key.into())));
         Some(Arc::new(message))
     }
 }

@@ -172,7 +172,7 @@ impl SaslExchange {
         // The false salt is derived for every user, so that the timing is the same.
         let false_salt = shared.users.false_salt(mechanism, &first.name);
         let found = self.user(&first.name)?.and_then(|user| {
-            let credential = user.credentials.scram(mechanism)?;
+            let credential = user.passwords().find_map(|one| one.scram(mechanism))?;
             Some((user.id, credential.clone()))
         });
         let (owner, credential) = match found {

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use mainstem_broker_mapping::{
-    self as mapping, replay,
+    self as mapping,
+    replay::{self, ALL_REPLAYS},
     topic::{self, ParsedFilter},
 };
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
@@ -112,9 +113,32 @@ impl Authorizer {
     }
 
     fn check_subscribe(&self, rights: &MqttRights, text: &str) -> Decision {
-        match replay::parse_subscription(text).map(|(_, filter)| filter) {
-            None => Decision::denied("not a valid MQTT topic filter"),
-            Some(ParsedFilter::Shared { group, filter }) => {
+        if text == ALL_REPLAYS {
+            return Decision::of(rights.history(|| None));
+        }
+        let Some((since, parsed)) = replay::parse_subscription(text) else {
+            return Decision::denied("not a valid MQTT topic filter");
+        };
+
+        let decision = self.check_filter(rights, &parsed);
+        let (Some(_), ParsedFilter::Plain(filter), true) = (since, parsed, decision.is_allowed)
+        else {
+            return decision;
+        };
+
+        let topic_allow = rights.topic_allow_overlapping(filter);
+        match rights.history(|| topic_allow.as_ref()) {
+            Verdict::NoRule => Decision::denied(format!(
+                "no ACL allows Read on {ALL_REPLAYS}, which a replay needs besides Read on its filter"
+            )),
+            verdict if verdict.is_allowed() => decision,
+            denial => Decision::of(denial),
+        }
+    }
+
+    fn check_filter(&self, rights: &MqttRights, parsed: &ParsedFilter<'_>) -> Decision {
+        match *parsed {
+            ParsedFilter::Shared { group, filter } => {
                 match (rights.share(group, filter, ANY_QOS), rights.join(group)) {
                     (Verdict::NoRule, Verdict::NoRule) => Decision::denied(format!(
                         "no ACL allows Read on the group {FILTER_PREFIX}{group}, which a shared \
@@ -123,7 +147,7 @@ impl Authorizer {
                     (verdict, _) => Decision::of(verdict),
                 }
             }
-            Some(ParsedFilter::Plain(name)) if topic::is_legal_name(name) => {
+            ParsedFilter::Plain(name) if topic::is_legal_name(name) => {
                 let name = match mapping::sparkplug::birth_of(name) {
                     Some(birth) if !rights.denies(Operation::Read, name) => birth,
                     _ => name,
@@ -140,7 +164,7 @@ impl Authorizer {
                     _ => Decision::of(rights.record(Operation::Read, name, stored_in)),
                 }
             }
-            Some(ParsedFilter::Plain(filter)) => {
+            ParsedFilter::Plain(filter) => {
                 let mut granted = rights.subscribe(filter);
                 for births in mapping::sparkplug::births_behind(filter) {
                     if granted.0.is_none() && granted.1.is_empty() {

@@ -12,7 +12,8 @@
 //! on that whole level.
 //!
 //! The rules that come with a login ([`list`], [`login`]) stand between these two columns. The
-//! rules on Sparkplug messages also reach decoded metrics and certificates ([`sparkplug`]).
+//! rules on Sparkplug messages also reach decoded metrics and certificates ([`sparkplug`]). Stored
+//! messages need one more right ([`history`]).
 //!
 //! No ACL applies to a super user, so a user who may change ACLs cannot lock a super user out.
 //!
@@ -29,6 +30,7 @@
 mod acl;
 mod alter;
 mod check;
+mod history;
 mod kafka;
 mod list;
 mod login;

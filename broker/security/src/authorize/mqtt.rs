@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mainstem_broker_mapping::{filter, presence, sparkplug, topic::split_first_level};
+use mainstem_broker_mapping::{HiddenKey, filter, presence, sparkplug, topic::split_first_level};
 use mainstem_config::{OVERFLOW_TOPIC, SecurityConfig};
 use mainstem_metadata::PRESENCE_TOPIC;
 
@@ -163,6 +163,25 @@ impl MqttRights {
         !verdict.is_allowed() && !matches!(verdict, Verdict::NoRule)
     }
 
+    /// Whether a filter Deny or the login's list covers a producer's record in `stored_in` by a
+    /// key that its MQTT topic does not show.
+    pub fn denies_key(&self, stored_in: &str, key: &HiddenKey) -> bool {
+        if self.list.is_none() && !self.rights.filters(Deny).any(|trie| trie.has(Read)) {
+            return false;
+        }
+
+        let names = key.names(stored_in, &self.routing.routes);
+        names
+            .iter()
+            .any(|name| self.filter_deny_overlapping(name).is_some() || self.is_unlisted(name))
+    }
+
+    /// Like [`Self::may_read`], for a message that may stem from a record with any hidden key.
+    pub fn may_read_any_key(&self, topic: &str, stored_in: Option<&str>) -> bool {
+        self.may_read(topic, stored_in)
+            && (topic.contains('/') || !self.denies_key(topic, &HiddenKey::any()))
+    }
+
     /// Returns the readable part of a filter, which includes the certificates of readable
     /// Sparkplug births.
     fn readable_filters(&self, filter: &str, levels: u8) -> Vec<String> {
@@ -201,12 +220,15 @@ impl MqttRights {
 
     /// Finds a stored Deny or a rule of the login against reading some topic of `asked`.
     pub(super) fn denial_in(&self, asked: &str) -> Option<Verdict<'_>> {
-        let denies = |list: &List| list.whole(Read, asked, ANY_QOS).for_any() == Some(false);
-        let listed = self.list.as_deref().is_some_and(denies);
-        let stored = self.deny_overlapping(asked);
-        stored
+        self.deny_overlapping(asked)
             .map(Verdict::Rule)
-            .or_else(|| listed.then_some(Verdict::Login(false)))
+            .or_else(|| self.is_unlisted(asked).then_some(Verdict::Login(false)))
+    }
+
+    /// Whether the login's list denies reading some topic of `asked`.
+    fn is_unlisted(&self, asked: &str) -> bool {
+        let denies = |list: &List| list.whole(Read, asked, ANY_QOS).for_any() == Some(false);
+        self.list.as_deref().is_some_and(denies)
     }
 
     /// Whether the subject may subscribe to `$share/group/filter`.
@@ -391,22 +413,7 @@ impl MqttRights {
         }
 
         let mut narrowing = Narrowing::new(asked);
-        if self.routing.overlaps_presence(asked) {
-            if let Some(allow) = self.open_topic(PRESENCE_TOPIC) {
-                narrowing.add(
-                    allow,
-                    if level == SYS {
-                        presence::ALIASES
-                    } else {
-                        asked
-                    },
-                );
-            }
-        } else if !self.routing.is_only_routed(asked) {
-            self.add_topic_allows(level, &mut narrowing);
-        }
-        self.add_route_allows(&mut narrowing);
-
+        self.add_topic_rules(&mut narrowing);
         if !narrowing.is_whole {
             let values = self.rights.values(Allow);
             let add = |allow: &Rule| {
@@ -467,12 +474,9 @@ impl MqttRights {
 
         let own_name = presence::name_of_alias(asked).filter(|own| !own.ends_with('#'));
         let own = own_name.as_deref().unwrap_or(presence::NAMES);
-        let denies = |list: &List| list.whole(Read, own, ANY_QOS).for_any() == Some(false);
-        let listed = self.list.as_deref().is_some_and(denies);
-        let stored = self.filter_rule(Deny, own, filter::overlaps);
-        stored
+        self.filter_rule(Deny, own, filter::overlaps)
             .map(Verdict::Rule)
-            .or_else(|| listed.then_some(Verdict::Login(false)))
+            .or_else(|| self.is_unlisted(own).then_some(Verdict::Login(false)))
     }
 
     /// Decides whether every topic of `asked` is readable: one Allow must cover the filter, and no
@@ -494,6 +498,11 @@ impl MqttRights {
 
     /// Finds a stored Deny against reading some topic of `asked`.
     fn deny_overlapping(&self, asked: &str) -> Option<&Rule> {
+        self.filter_deny_overlapping(asked)
+            .or_else(|| self.topic_denies_overlapping(asked))
+    }
+
+    fn filter_deny_overlapping(&self, asked: &str) -> Option<&Rule> {
         let is_exception = self.has_exceptions
             && self
                 .filter_rule(Allow, asked, filter::covers)
@@ -501,7 +510,6 @@ impl MqttRights {
 
         self.filter_rule(Deny, asked, filter::overlaps)
             .filter(|deny| !(is_exception && deny.is_for_everyone()))
-            .or_else(|| self.topic_denies_overlapping(asked))
     }
 
     /// Decides on the right to join a shared subscription's group, regardless of the filter.
@@ -535,7 +543,7 @@ impl MqttRights {
     }
 
     /// The Allow on the Kafka topic `name`, unless the topic is also denied.
-    fn open_topic(&self, name: &str) -> Option<&Rule> {
+    pub(super) fn open_topic(&self, name: &str) -> Option<&Rule> {
         let allow = self.topic_rule(Allow, name)?;
         self.topic_rule(Deny, name).is_none().then_some(allow)
     }
@@ -603,6 +611,25 @@ impl MqttRights {
             }
         }
         allow
+    }
+
+    /// Adds the Allows on the Kafka topics that may store messages of the subscription.
+    pub(super) fn add_topic_rules(&self, narrowing: &mut Narrowing<'_>) {
+        let asked = narrowing.asked;
+        let (level, _) = split_first_level(asked);
+        if self.routing.overlaps_presence(asked) {
+            let allowed = if level == SYS {
+                presence::ALIASES
+            } else {
+                asked
+            };
+            if let Some(allow) = self.open_topic(PRESENCE_TOPIC) {
+                narrowing.add(allow, allowed);
+            }
+        } else if !self.routing.is_only_routed(asked) {
+            self.add_topic_allows(level, narrowing);
+        }
+        self.add_route_allows(narrowing);
     }
 
     /// Adds the Allows on the topics of routes. Each counts as an Allow on the route's filter.

@@ -12,6 +12,7 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_mapping::UserId;
 use mainstem_env::BoxFuture;
+use mainstem_metadata::FeatureLevel;
 use uuid::Uuid;
 use zeroize::Zeroizing;
 
@@ -109,11 +110,7 @@ impl Users {
         roles: Option<Vec<String>>,
         seconds: NonZeroU32,
     ) -> BoxFuture<'a, Result<Option<String>, AdminError>> {
-        let from_ms = self.0.core.env.wall_ms();
-        let period = KeepPeriod {
-            from_ms,
-            until_ms: from_ms + i64::from(seconds.get()) * 1000,
-        };
+        let period = KeepPeriod::new(self.0.core.env.wall_ms(), seconds);
         Box::pin(self.change_password(caller, name, password, roles, Some(period)))
     }
 
@@ -343,7 +340,8 @@ impl Users {
 
     /// Replaces users' credentials with the hashes of a Mosquitto password file. Existing users
     /// keep the roles and id, and a hash that a user already has changes nothing, even after its
-    /// rehash. Returns the number of users whose password was replaced.
+    /// rehash. A replaced password logs in for `keep_old_seconds` more. Returns the number of users
+    /// whose password was replaced.
     ///
     /// # Errors
     /// All users are checked before any is written. If the topic becomes unavailable midway, the
@@ -352,10 +350,22 @@ impl Users {
         &'a self,
         caller: &'a Caller,
         users: Vec<ImportedUser>,
+        keep_old_seconds: Option<NonZeroU32>,
     ) -> BoxFuture<'a, Result<usize, AdminError>> {
         Box::pin(async move {
-            let permit = self.0.core.rights(caller).cluster(op::Alter)?;
+            let core = &self.0.core;
+            let permit = core.rights(caller).cluster(op::Alter)?;
             self.store()?;
+
+            // A node of level 8 does not try a kept password beside an imported hash.
+            if keep_old_seconds.is_some() && core.image().feature_level < FeatureLevel::V9 {
+                return Err(invalid(
+                    "keeping the old password in an import of hashes needs feature level 9",
+                ));
+            }
+            let keep_period =
+                keep_old_seconds.map(|seconds| KeepPeriod::new(core.env.wall_ms(), seconds));
+
             let this = self.clone();
             let caller = caller.clone();
             let importing = async move {
@@ -363,7 +373,8 @@ impl Users {
                 let importer = caller.clone();
                 let check = move || checker.check_import(&importer, users);
                 let checked = this.0.core.env.blocking("check users", check).await;
-                this.store_import(permit, &caller, &checked.ok_or_else(stopping)??)
+                let checked = checked.ok_or_else(stopping)??;
+                this.store_import(permit, &caller, &checked, keep_period)
                     .await
             };
             self.0.core.node.to_the_end("import users", importing).await
@@ -381,6 +392,8 @@ impl Users {
         let decide = |(): &(), present: Option<Record>| {
             let mut user = present
                 .filter(|user| user.id == verified.id && user.credentials == verified.credentials)
+                // Another login may have rehashed the kept password, with salts of its own.
+                .filter(|user| user.passwords().all(|one| one.has_salts_of(credentials)))
                 .ok_or_else(|| not_found(name))?;
             let imported = user.imported_mut(credentials.id);
             imported
@@ -441,11 +454,12 @@ impl Users {
         _: MayAlterCluster,
         caller: &Caller,
         users: &[(String, ImportEdit)],
+        keep_period: Option<KeepPeriod>,
     ) -> Result<usize, AdminError> {
         let env = &self.0.core.env;
         let decide = |edit: &ImportEdit, present: Option<Record>| {
             let mut user = present.unwrap_or_default();
-            let replaces = user.import_hash(&edit.hash, &env.timeline(), &*env.random);
+            let replaces = user.import_hash(&edit.hash, keep_period, &env.timeline(), &*env.random);
             edit.replaces.store(replaces, Ordering::Relaxed);
             Ok(Some(user))
         };
@@ -559,7 +573,8 @@ impl Users {
     }
 }
 
-/// Returns the user after `edits`.
+/// Returns the user after `edits`. Kafka's tools mostly know of one mechanism. So if the node has
+/// stored a password for both, an edit of either ends that password, and the user stays.
 fn with_scram(present: Option<Record>, edits: &[ScramEdit]) -> Decision {
     let mut user = present.unwrap_or_default();
     let mut scram = user.credentials.scram.clone();
@@ -572,9 +587,16 @@ fn with_scram(present: Option<Record>, edits: &[ScramEdit]) -> Decision {
         }
         scram.extend(credential.clone());
     }
+
+    let was_one_password = user.credentials.is_one_password_for_both();
+    if was_one_password {
+        scram.retain(|one| edits.iter().any(|(edited, _)| *edited == one.mechanism));
+    }
+    let is_removed = scram.is_empty() && !(was_one_password && edits.len() == 1);
+
     scram.sort_by_key(|one| one.mechanism);
     user.set_scram(scram);
-    Ok(Some(user).filter(|user| !user.credentials.is_empty()))
+    Ok((!is_removed).then_some(user))
 }
 
 /// Describes a user and any new roles for the audit log.

@@ -256,6 +256,19 @@ impl Credentials {
         self.scram.is_empty() && self.imported.is_none()
     }
 
+    /// Whether each mechanism that both credentials have has the same salt in both.
+    pub(super) fn has_salts_of(&self, other: &Self) -> bool {
+        self.scram.iter().all(|own| {
+            let other = other.scram(own.mechanism);
+            other.is_none_or(|other| other.salt == own.salt)
+        })
+    }
+
+    /// Whether the node itself has derived both SCRAM credentials, from one password.
+    pub(super) fn is_one_password_for_both(&self) -> bool {
+        self.scram.len() == ScramMechanism::VALUES.len() && !self.shares_id
+    }
+
     pub(crate) fn scram(&self, mechanism: ScramMechanism) -> Option<&ScramCredential> {
         self.scram.iter().find(|one| one.mechanism == mechanism)
     }
@@ -274,8 +287,8 @@ impl Credentials {
         self.matching(None, password).is_some()
     }
 
-    /// Returns `self` or `kept`, whichever has a credential that the password matches. `kept` must
-    /// have the salts and iterations of `self`.
+    /// Returns `self` or `kept`, whichever has a credential that the password matches. Where both
+    /// have a mechanism, they must have the same salt and iterations.
     ///
     /// This is slow. A wrong password takes about the same time for any set of credentials, so that
     /// the timing does not reveal whether a user exists.
@@ -289,17 +302,18 @@ impl Credentials {
         }
 
         for mechanism in ScramMechanism::VALUES {
-            let Some(current) = self.scram(mechanism) else {
+            let current = self.scram(mechanism);
+            let old = kept.and_then(|kept| kept.scram(mechanism));
+            let Some(salted) = current.or(old) else {
                 let decoy = ScramCredential::decoy(mechanism, vec![0; SALT_BYTES]);
                 std::hint::black_box(decoy.derive_with_same_salt(password));
                 continue;
             };
 
-            let derived = current.derive_with_same_salt(password);
-            if derived.has_key_of(current) {
+            let derived = salted.derive_with_same_salt(password);
+            if current.is_some_and(|current| derived.has_key_of(current)) {
                 return Some(self);
             }
-            let old = kept.and_then(|kept| kept.scram(mechanism));
             if old.is_some_and(|old| derived.has_key_of(old)) {
                 return kept;
             }

@@ -15,9 +15,9 @@
 //! ```
 //!
 //! SCRAM sends a salt before the client proves anything. So a kept password has the same salts and
-//! iterations as the current one.
+//! iterations as the current one, and the rehash of an imported hash takes those of the other.
 
-use std::time::Duration;
+use std::{num::NonZeroU32, time::Duration};
 
 use mainstem_broker_mapping::UserId;
 use mainstem_env::{Random, Timeline};
@@ -81,6 +81,14 @@ impl ClearPassword {
 // === impl KeepPeriod ===
 
 impl KeepPeriod {
+    /// The period of `seconds` that begins at the wall time `from_ms`.
+    pub(super) fn new(from_ms: i64, seconds: NonZeroU32) -> Self {
+        Self {
+            from_ms,
+            until_ms: from_ms + i64::from(seconds.get()) * 1000,
+        }
+    }
+
     /// The rest of the period. `None` once it has ended.
     pub(crate) fn left(self, time: &Timeline) -> Option<Duration> {
         let due_ms = time.due_ms(self.from_ms, self.until_ms);
@@ -163,6 +171,11 @@ impl Record {
             }
         };
 
+        self.replace_credentials(new, keep_period);
+    }
+
+    /// Makes `new` the current credentials, and keeps the replaced ones for `keep_period`.
+    fn replace_credentials(&mut self, new: Credentials, keep_period: Option<KeepPeriod>) {
         let old = std::mem::replace(&mut self.credentials, new);
         let old_kept = self.kept.take();
         let Some(period) = keep_period else {
@@ -173,7 +186,7 @@ impl Record {
         let to_keep = if old.id == self.credentials.id {
             old_kept.map(|kept| kept.credentials)
         } else {
-            Some(old)
+            Some(old).filter(|old| !old.is_empty())
         };
         self.kept = to_keep.map(|credentials| {
             Box::new(KeptPassword {
@@ -192,8 +205,15 @@ impl Record {
         self.kept = None;
     }
 
-    /// Makes an imported `hash` the current password. Returns whether it replaces another password.
-    pub(super) fn import_hash(&mut self, hash: &str, time: &Timeline, random: &dyn Random) -> bool {
+    /// Makes an imported `hash` the current password, and keeps the replaced one for `keep_period`.
+    /// Returns whether the hash replaces another password.
+    pub(super) fn import_hash(
+        &mut self,
+        hash: &str,
+        keep_period: Option<KeepPeriod>,
+        time: &Timeline,
+        random: &dyn Random,
+    ) -> bool {
         let mut new = Credentials {
             imported: Some(hash.to_owned()),
             ..Credentials::default()
@@ -208,17 +228,28 @@ impl Record {
             Some(kept) if kept.credentials.import_digest() == digest => new = kept.credentials,
             _ => new.id = self.new_password_id(random),
         }
-        !std::mem::replace(&mut self.credentials, new).is_empty()
+
+        let replaces = !self.credentials.is_empty();
+        self.replace_credentials(new, keep_period);
+        replaces
     }
 
     /// Stores the SCRAM credentials that Kafka's request leaves. An imported hash and the fast HMAC
-    /// belong to an older password, and are dropped.
+    /// belong to an older password, and are dropped. If none is left, the password's logins end.
     pub(super) fn set_scram(&mut self, scram: Vec<ScramCredential>) {
-        self.credentials = Credentials {
-            scram,
-            id: self.credentials.id,
-            shares_id: !self.credentials.is_empty(),
-            ..Credentials::default()
+        let old = &self.credentials;
+        self.credentials = if scram.is_empty() {
+            Credentials {
+                id: PasswordId(old.id.0.wrapping_add(1)),
+                ..Credentials::default()
+            }
+        } else {
+            Credentials {
+                shares_id: !old.is_empty() || scram.len() > 1,
+                scram,
+                id: old.id,
+                ..Credentials::default()
+            }
         };
         self.kept = None;
     }
@@ -231,10 +262,12 @@ impl Record {
         password: &[u8],
         random: &dyn Random,
     ) -> Credentials {
+        let salted = self.passwords().find(|one| !one.scram.is_empty());
+        let salted = salted.unwrap_or(&self.credentials);
         Credentials {
             id: known.id,
             rehashed_import: known.storable_import_digest(),
-            ..self.credentials.derive_with_same_salts(password, random)
+            ..salted.derive_with_same_salts(password, random)
         }
     }
 
@@ -357,7 +390,7 @@ mod tests {
         // The MD5 of "password".
         let hash = "$salted$md5$prefix$$X03MO1qnZdYdgyfeuILPmQ==";
         let (mut user, random) = (stored(), SeededRandom::new(5));
-        user.import_hash(hash, &Timeline::at(0), &random);
+        user.import_hash(hash, None, &Timeline::at(0), &random);
         assert_eq!(id_of(&user, "password"), Some(user.credentials.id));
 
         let rehashed = user.rehash(&user.credentials, b"password", &random);
@@ -366,20 +399,38 @@ mod tests {
     }
 
     #[test]
+    fn a_password_that_an_imported_hash_replaces_logs_in_before_and_after_the_rehash() {
+        let (mut user, random) = (stored(), SeededRandom::new(6));
+        set(&mut user, "old", None, &random);
+        let old = id_of(&user, "old");
+        assert!(user.import_hash(SHA512, Some(ONE_SECOND), &Timeline::at(0), &random));
+        let new = Some(user.credentials.id);
+        assert_ne!(old, new);
+
+        for _ in 0..2 {
+            assert_eq!(
+                (id_of(&user, "old"), id_of(&user, "correct horse")),
+                (old, new)
+            );
+            user.credentials = user.rehash(&user.credentials, b"correct horse", &random);
+        }
+    }
+
+    #[test]
     fn an_import_is_recognised_after_its_rehash() {
         let (mut user, random) = (stored(), SeededRandom::new(4));
-        assert!(!user.import_hash(SHA512, &Timeline::at(0), &random));
+        assert!(!user.import_hash(SHA512, None, &Timeline::at(0), &random));
         let id = user.credentials.id;
         let revision = user.clone().revision(Some(id));
 
         user.credentials = user.rehash(&user.credentials, b"correct horse", &random);
         let rehashed = user.clone();
-        assert!(!user.import_hash(SHA512, &Timeline::at(0), &random));
+        assert!(!user.import_hash(SHA512, None, &Timeline::at(0), &random));
         assert!(user == rehashed);
         assert!(rehashed.revision(Some(id)) == revision);
 
         set(&mut user, "other", None, &random);
-        assert!(user.import_hash(SHA512, &Timeline::at(0), &random));
+        assert!(user.import_hash(SHA512, None, &Timeline::at(0), &random));
         assert_ne!(user.credentials.id, id);
     }
 }

@@ -6,6 +6,7 @@
 
 use std::{
     collections::HashSet,
+    num::NonZeroU32,
     sync::atomic::{AtomicBool, Ordering},
 };
 
@@ -22,7 +23,7 @@ use super::{
     Users,
     change::{describe, stopping},
     credential::has_generated_form,
-    passwords::ClearPassword,
+    passwords::{ClearPassword, KeepPeriod},
     record::Record,
     validate::{self, check_name, invalid},
 };
@@ -99,6 +100,7 @@ impl PlannedUser {
     fn write(
         &self,
         before: Option<Record>,
+        keep_period: Option<KeepPeriod>,
         time: &Timeline,
         random: &dyn Random,
     ) -> Option<UserWrite> {
@@ -122,7 +124,7 @@ impl PlannedUser {
                         text: Zeroizing::new(text.to_owned()),
                         is_generated: self.generated,
                     };
-                    user.set_password(&password, None, time, random);
+                    user.set_password(&password, keep_period, time, random);
                 }
                 if !self.roles.is_empty() {
                     user.roles.clone_from(&self.roles);
@@ -154,7 +156,8 @@ impl Users {
         })
     }
 
-    /// Stores planned users, and audits each change.
+    /// Stores planned users, and audits each change. A replaced password logs in for
+    /// `keep_old_seconds` more.
     ///
     /// # Errors
     /// All users are checked before any is written. If the topic becomes unavailable, some users
@@ -163,6 +166,7 @@ impl Users {
         &'a self,
         caller: &'a Caller,
         users: Vec<PlannedUser>,
+        keep_old_seconds: Option<NonZeroU32>,
     ) -> BoxFuture<'a, Result<Provisioned, AdminError>> {
         Box::pin(async move {
             let core = &self.0.core;
@@ -178,11 +182,13 @@ impl Users {
             }
 
             self.refresh().await?;
+            let keep_period =
+                keep_old_seconds.map(|seconds| KeepPeriod::new(core.env.wall_ms(), seconds));
             let this = self.clone();
             let caller = caller.clone();
             let storing = async move {
                 let mut outcome = Provisioned::default();
-                this.store_planned(&permit, &caller, &users, &mut outcome)
+                this.store_planned(&permit, &caller, &users, keep_period, &mut outcome)
                     .await?;
 
                 // A conflict may be with an earlier attempt that was still running, or with a login
@@ -190,7 +196,7 @@ impl Users {
                 let conflicts = std::mem::take(&mut outcome.conflicts);
                 users.retain(|user| conflicts.contains(&user.name));
                 if !users.is_empty() {
-                    this.store_planned(&permit, &caller, &users, &mut outcome)
+                    this.store_planned(&permit, &caller, &users, keep_period, &mut outcome)
                         .await?;
                 }
                 Ok(outcome)
@@ -204,6 +210,7 @@ impl Users {
     async fn hash_planned(
         &self,
         users: &[PlannedUser],
+        keep_period: Option<KeepPeriod>,
     ) -> Result<Vec<(String, Option<UserWrite>)>, AdminError> {
         let core = &self.0.core;
         let share = users.len().div_ceil(hash_threads(core)).max(1);
@@ -215,7 +222,7 @@ impl Users {
                 let writes = part.into_iter().map(|user| {
                     let before = this.stored(&user.name).map(|stored| stored.record);
                     let env = &this.0.core.env;
-                    let write = user.write(before, &env.timeline(), &*env.random);
+                    let write = user.write(before, keep_period, &env.timeline(), &*env.random);
                     (user.name, write)
                 });
                 writes.collect::<Vec<_>>()
@@ -237,10 +244,11 @@ impl Users {
         _: &MayAlterCluster,
         caller: &Caller,
         users: &[PlannedUser],
+        keep_period: Option<KeepPeriod>,
         outcome: &mut Provisioned,
     ) -> Result<(), AdminError> {
         let mut edits = Vec::new();
-        for (name, write) in self.hash_planned(users).await? {
+        for (name, write) in self.hash_planned(users, keep_period).await? {
             match write {
                 None => outcome.conflicts.push(name),
                 Some(write) if write.before.as_ref() == Some(&write.after) => {

@@ -134,7 +134,7 @@ async fn bad_names_roles_and_passwords_and_the_bootstrap_user_are_rejected() {
     for last in ["admin", "a", "*"] {
         assert!(
             users
-                .import(&caller, vec![imported("a"), imported(last)])
+                .import(&caller, vec![imported("a"), imported(last)], None)
                 .await
                 .is_err()
         );
@@ -191,7 +191,7 @@ async fn a_late_upgrade_brings_back_neither_a_user_nor_a_password() {
     let ((core, _, users), caller) = (start().await, caller());
     let names = ["removed", "changed", "again", "kept"];
     users
-        .import(&caller, names.map(imported).into())
+        .import(&caller, names.map(imported).into(), None)
         .await
         .expect("imported");
     let verified = names.map(|name| users.stored(name).expect("stored").record);
@@ -202,7 +202,7 @@ async fn a_late_upgrade_brings_back_neither_a_user_nor_a_password() {
         .expect("changed");
     users.remove(&caller, "again").await.expect("removed");
     users
-        .import(&caller, vec![imported("again")])
+        .import(&caller, vec![imported("again")], None)
         .await
         .expect("imported");
 
@@ -242,7 +242,7 @@ async fn another_copy_loads_the_same_users_ids_and_false_salts() {
     let id = users.id_of("0007");
     let many = (0..2500).map(|number| imported(&format!("{number:04}")));
     users
-        .import(&caller, many.collect())
+        .import(&caller, many.collect(), None)
         .await
         .expect("imported");
     let topic = core.image().topic(USERS_TOPIC).expect("created").id;

@@ -155,7 +155,7 @@ fn deletion_loss(client_id: &str, options: &ConnectionOptions) -> Result<String,
 }
 
 fn client_line(client: &api::Client) -> String {
-    format!(
+    let mut line = format!(
         "client_id={} node={} address={} user={} protocol={} transport={} keep_alive={} \
          connected_at={} in_flight={} queued={}",
         escape::value(&client.client_id),
@@ -168,7 +168,11 @@ fn client_line(client: &api::Client) -> String {
         time(Some(client.connected_at_ms)),
         client.in_flight,
         client.queued,
-    )
+    );
+    if client.old_password {
+        line += " old_password=true";
+    }
+    line
 }
 
 fn session_line(session: &Session) -> String {

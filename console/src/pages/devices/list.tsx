@@ -54,7 +54,14 @@ const COLUMNS: Column<Device>[] = [
   ["Waiting", (device) => <Waiting of={device.waiting} />, "number"],
   ["Since", (device) => dateTime(device.client?.connected_at_ms ?? device.offline_since_ms), "nowrap"],
   ["Last disconnect", ({ last_disconnect: last }) => (last ? <Reason of={last.reason} /> : NONE)],
-  ["User", (device) => <Text of={device.user} max={40} />],
+  [
+    "User",
+    ({ user, client }) => (
+      <>
+        <Text of={user} max={40} /> {client?.old_password && <Badge tone="warn">Old password</Badge>}
+      </>
+    ),
+  ],
   ["Address", (device) => <Code of={device.client?.address ?? null} />, "nowrap"],
   ["Protocol", ({ client }) => (client ? `MQTT ${client.protocol}, ${client.transport}` : NONE)],
   ["Node", (device) => device.node, "number"],

@@ -76,6 +76,7 @@ function Details({ session }: { session: Session }) {
           of={[
             ["State", <Presence online={session.online} />],
             ["User", <Text of={session.user} />],
+            !!client?.old_password && ["Password", <Badge tone="warn">Old password</Badge>],
             client && ["Address", <Code of={client.address} />],
             client && ["Protocol", `MQTT ${client.protocol}, ${client.transport}`],
             client && ["Connected", `${dateTime(client.connected_at_ms)}, to node ${client.node}`],

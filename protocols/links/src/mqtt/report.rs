@@ -12,6 +12,7 @@ use mainstem_admin_types::{
         SITE_REPORT_BYTES_MAX, SITE_REPORT_INTERVAL, SITE_REPORT_TOPIC, SiteHealth, SiteLinkState,
         SiteReport, SiteSetAside, SiteState,
     },
+    topic_text::redact,
 };
 use mainstem_mqtt::codec::{Peer, PublishOut, QoS};
 
@@ -121,7 +122,8 @@ fn report_of(link: &Running) -> SiteReport {
     }
 }
 
-/// Returns the health of the link's node, with the reasons.
+/// Returns the health of the link's node, with the reasons. The remote may belong to someone else, so
+/// those name only topics that the link sends from.
 fn health_of(link: &Running) -> (SiteHealth, Vec<String>) {
     let node = &link.selection.node;
     let not_ready = node.readiness();
@@ -132,13 +134,19 @@ fn health_of(link: &Running) -> (SiteHealth, Vec<String>) {
     let mut faults = node.faults();
     faults.extend((link.backup_fault)());
     if faults.is_empty() {
-        (SiteHealth::Healthy, Vec::new())
-    } else {
-        (
-            SiteHealth::Degraded,
-            faults.iter().map(ToString::to_string).collect(),
-        )
+        return (SiteHealth::Healthy, Vec::new());
     }
+
+    let image = node.image();
+    let is_visible = |name: &str| {
+        let topic = image.topic(name);
+        topic.is_some_and(|topic| link.selection.reads(&image, topic))
+    };
+    let shown = faults
+        .iter()
+        .take(ITEMS_MAX)
+        .map(|fault| redact(&fault.to_string(), &faults, "a fault", is_visible));
+    (SiteHealth::Degraded, shown.collect())
 }
 
 fn shortened(mut text: String) -> String {

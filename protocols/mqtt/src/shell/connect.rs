@@ -409,6 +409,7 @@ async fn open_session(
         protocol: trace::version_name(connect.version),
         transport: transport.name(),
         keep_alive_s: granted.keep_alive_s,
+        password_age: identity.guard.as_ref().map(|guard| guard.password_age()),
     });
     // A random id would add a key to presence with each connection.
     let connected = if identity.has_random_id {

@@ -10,7 +10,9 @@ use std::{
 use bytes::Bytes;
 use mainstem_broker::{
     Caller,
-    security::{Admitted, LoginError, PasswordId, Revocation, SaslExchange, SaslStep, Security},
+    security::{
+        Admitted, LoginError, PasswordAge, PasswordId, Revocation, SaslExchange, SaslStep, Security,
+    },
 };
 use mainstem_config::SaslMechanism;
 use mainstem_env::{BoxFuture, Env};
@@ -101,6 +103,10 @@ impl Guard {
             Some(reauthentication) => reauthentication.poll_answer(&self.admitted, task),
             None => Poll::Pending,
         }
+    }
+
+    pub(crate) fn password_age(&self) -> PasswordAge {
+        self.admitted.password_age()
     }
 
     /// Checks the login against the current users and bans.

@@ -9,6 +9,7 @@ use std::{
 };
 
 use mainstem_admin_types::mqtt::Counters;
+use mainstem_broker_security::PasswordAge;
 use mainstem_env::Env;
 use mainstem_record::BrokerId;
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,6 @@ const FAILURES_IN_A_ROW: u8 = 5;
 
 /// The protocol version, transport and keep alive of an MQTT connection, which the protocol crate
 /// reports for operators' listings.
-#[derive(Debug, Clone, Copy)]
 pub struct ConnectionInfo {
     /// The MQTT version of the connection: `3.1`, `3.1.1` or `5`.
     pub protocol: &'static str,
@@ -30,6 +30,8 @@ pub struct ConnectionInfo {
     /// The keep alive interval that applies to the MQTT connection, in seconds. 0 turns keep alive
     /// off.
     pub keep_alive_s: u16,
+    /// `None` without a login.
+    pub password_age: Option<PasswordAge>,
 }
 
 /// The details of an online session's current connection that operators and presence report:

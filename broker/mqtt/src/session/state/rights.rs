@@ -1,7 +1,11 @@
 //! Applies the [`Rules`] to each delivery of a session (I-MQTT-6).
 
-use mainstem_broker_core::Caller;
+use std::ops::Bound::{Included, Unbounded};
 
+use mainstem_broker_core::Caller;
+use mainstem_broker_mapping::{replay::REPLAY_LEVEL, topic};
+
+use super::{machine::SubscriptionMap, subscription::Subscription};
 use crate::{
     rules::{Offer, Rules, SessionRights},
     session::inbox::{
@@ -10,23 +14,56 @@ use crate::{
     },
 };
 
+/// Whether a session gets a message only because a replay reaches back before its SUBSCRIBE.
+fn is_history(subscriptions: &SubscriptionMap, delivery: &Delivery) -> bool {
+    let token = &delivery.token;
+    let is_live = |one: &Subscription| one.covers(token.partition, token.offset);
+    let mut replays = subscriptions
+        .range::<str, _>((Included(REPLAY_LEVEL), Unbounded))
+        .take_while(|(filter, _)| filter.starts_with(REPLAY_LEVEL))
+        .map(|(_, one)| one);
+
+    if let Some(number) = token.replay() {
+        return !replays.any(|one| one.replay_number() == Some(number) && is_live(one));
+    }
+
+    // A message that is resent does not remember its subscription.
+    let matches = |one: &Subscription| topic::matches(&one.filter, &delivery.message.topic);
+    let needs_no_history = |one: &Subscription| one.group.is_some() || is_live(one);
+    replays.any(|one| matches(one))
+        && !subscriptions
+            .values()
+            .any(|one| matches(one) && needs_no_history(one))
+}
+
 // === impl SessionRights ===
 
 impl SessionRights {
-    pub(super) fn offer(&mut self, rules: &Rules, delivery: &Delivery) -> Offer {
+    pub(super) fn offer(
+        &mut self,
+        rules: &Rules,
+        subscriptions: &SubscriptionMap,
+        delivery: &Delivery,
+    ) -> Offer {
         let token = &delivery.token;
-        if let Origin::Shared(group) = &token.origin
-            && !self.is_granted()
-            && !group.admits(self.rights())
+        let (message, id) = (&*delivery.message, token.partition.topic);
+        let may_be_history = match &token.origin {
+            Origin::Shared(group) if !self.is_granted() && !group.admits(self.rights()) => {
+                return Offer::NotMember;
+            }
+            Origin::Shared(_) | Origin::Retained(_) => false,
+            Origin::OwnFollower => delivery.duplicate,
+            Origin::Replay(_) => true,
+        };
+
+        if may_be_history
+            && !self.may_replay(rules, message, id)
+            && is_history(subscriptions, delivery)
         {
-            return Offer::NotMember;
+            return Offer::Denied;
         }
-        if self.may_deliver(
-            rules,
-            &delivery.message,
-            token.partition.topic,
-            delivery.qos,
-        ) {
+
+        if self.may_deliver(rules, message, id, delivery.qos) {
             Offer::Allowed
         } else {
             Offer::Denied

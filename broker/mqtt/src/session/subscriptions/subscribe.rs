@@ -234,12 +234,17 @@ impl Subscriptions {
             }
             (former, state.total_cost(&entry.client_id))
         };
-        let Ok(narrowed) = self.authorize_filter(entry, rights, asked, plain, group) else {
-            return Ok(Err(NOT_AUTHORIZED));
-        };
 
         // The first release stored `$replay/…` as a plain filter.
         let former = former.filter(|former| former.replay.is_some() == since.is_some());
+        // A replay that exists may be repeated without the right to history, which each of its
+        // messages is checked for.
+        let is_new_replay = since.is_some() && former.is_none();
+        let authorized = self.authorize_filter(entry, rights, asked, plain, group, is_new_replay);
+        let Ok(narrowed) = authorized else {
+            return Ok(Err(NOT_AUTHORIZED));
+        };
+
         let (replay, slot) = match replays::admit(&self.sessions, entry, since, former.as_deref()) {
             Ok(admitted) => admitted,
             Err(reason) => return Ok(Err(reason)),
@@ -313,12 +318,13 @@ impl Subscriptions {
         asked: &SubscribeFilter,
         plain: &str,
         group: Option<&str>,
+        is_new_replay: bool,
     ) -> Result<Option<Arc<Narrowed>>, Rejection> {
         let Some((rules, rights)) = self.rules.as_ref().zip(rights) else {
             return Ok(None);
         };
         let granted = rights.grant(plain, group, asked.qos);
-        if granted.is_empty() {
+        if granted.is_empty() || (is_new_replay && !rights.may_replay_some(plain)) {
             let caller = entry.state.lock().caller().clone();
             rules.audit_denial(&caller, "read", &asked.filter);
             self.note_rejected(&caller, asked);

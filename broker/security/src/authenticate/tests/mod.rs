@@ -138,7 +138,7 @@ async fn an_old_password_fails_late_however_it_was_cached() {
 async fn an_imported_hash_becomes_scram_credentials_at_the_first_login() {
     let (logins, users) = start(None).await;
     users
-        .import(&caller(), vec![imported("a")])
+        .import(&caller(), vec![imported("a")], None)
         .await
         .expect("imported");
     let id = users.id_of("a");
@@ -165,7 +165,10 @@ async fn a_hash_whose_client_has_left_serves_the_same_password_until_the_user_ch
     let ((logins, users), caller) = (start(None).await, caller());
     let env = &logins.0.core.env;
     let imports = vec![imported("a"), imported("b")];
-    users.import(&caller, imports).await.expect("imported");
+    users
+        .import(&caller, imports, None)
+        .await
+        .expect("imported");
     // The first poll queues the hash, and no later poll takes its result.
     let mut late = Box::pin(log_in(&logins, "a", "correct horse"));
     let mut task = std::task::Context::from_waker(std::task::Waker::noop());

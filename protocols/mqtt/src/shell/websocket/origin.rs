@@ -4,7 +4,7 @@
 //! site in `Origin`. A page can change neither that header nor `User-Agent`. Some libraries send an
 //! `Origin` too, although they are not browsers.
 
-use mainstem_config::{Config, WebOrigin};
+use mainstem_config::{Config, WebOrigin, is_own_host};
 use tungstenite::http::{
     HeaderMap, HeaderName,
     header::{HOST, ORIGIN, USER_AGENT},
@@ -26,22 +26,22 @@ pub(super) fn of_other_site(headers: &HeaderMap, config: &Config) -> Option<Stri
         return None;
     }
 
+    let asked = text(HOST).and_then(|authority| WebOrigin::parse(&format!("ws://{authority}")));
+    let asked_host = asked.as_ref().map(WebOrigin::host);
+    let same_host =
+        asked_host.filter(|host| origin.as_ref().is_some_and(|one| one.host() == *host));
+    if same_host.is_some_and(|host| is_own_host(host, &config.admin_allowed_hosts)) {
+        return None;
+    }
+
     let is_library = match text(USER_AGENT) {
         Some(agent) => !agent.contains("Mozilla/"),
         // Paho names no user agent, and makes its origin from the address that it connects to.
-        None => text(HOST).is_some_and(|host| has_host(&header, &host)),
+        None => same_host.is_some(),
     };
     if is_library {
         return None;
     }
 
     Some(header.chars().take(SHOWN_CHARS_MAX).collect())
-}
-
-/// Whether `origin` names the host of `authority`, which is `HOST[:PORT]`.
-fn has_host(origin: &str, authority: &str) -> bool {
-    let asked = WebOrigin::parse(&format!("ws://{authority}"));
-    WebOrigin::parse(origin)
-        .zip(asked)
-        .is_some_and(|(origin, asked)| origin.host() == asked.host())
 }

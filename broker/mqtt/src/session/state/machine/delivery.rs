@@ -67,7 +67,7 @@ impl SessionState {
     /// Checks whether the ACLs allow the session to get one delivery.
     pub(crate) fn offer(&mut self, rules: &Rules, delivery: &Delivery) -> Offer {
         let rights = rules.refresh(&mut self.rights, &self.caller);
-        rights.offer(rules, delivery)
+        rights.offer(rules, &self.subscriptions, delivery)
     }
 
     /// Queues a retained message or one of a shared subscription, and returns whether it fits.
@@ -276,7 +276,9 @@ impl SessionState {
         let mut denied: Vec<Delivery> = Vec::new();
         if let Some(rules) = rules {
             let rights = rules.refresh(&mut self.rights, &self.caller);
-            let is_denied = |one: &mut Delivery| rights.offer(rules, one) != Offer::Allowed;
+            let is_denied = |one: &mut Delivery| {
+                rights.offer(rules, &self.subscriptions, one) != Offer::Allowed
+            };
             denied.extend(deliveries.extract_if(.., is_denied));
             for delivery in denied.iter().filter(|one| one.qos > QoS::AtMostOnce) {
                 self.inbox.withdraw_handed(&delivery.token);
