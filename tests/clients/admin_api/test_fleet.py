@@ -236,7 +236,8 @@ def test_a_viewer_sees_only_what_the_acls_allow(secured: SecuredNode) -> None:
             assert viewer.get_status(path) == 403, path
         for rule in ("--cluster", "--topic named", "--topic open", "--group mine"):
             secured.allow("User:viewer", "describe", *rule.split())
-        secured.allow("User:viewer", "read", "--mqtt", "open/#")
+        for topic_filter in ("open/#", "$replay/#"):
+            secured.allow("User:viewer", "read", "--mqtt", topic_filter)
         assert [api.items("/mqtt/devices")[0]["will"]["topic"] for api in (root, viewer)] == ["closed/will", ""]
 
     payloads = {"named/a": None, "open/a": {"text": "value of open/a"}}

@@ -68,7 +68,8 @@ def test_describe_on_the_cluster_changes_nothing(secured, admin):
 
 def test_a_filter_shows_what_a_subscriber_would_get(secured, admin):
     device = user(secured, "device", "describe")
-    secured.allow("User:device", "read", "--mqtt", "open/#")
+    for topic_filter in ("open/#", "$replay/#"):
+        secured.allow("User:device", "read", "--mqtt", topic_filter)
     secured.deny("User:device", "read", "--mqtt", "open/b")
     assert device.text("topic", "consume", "--filter", "open/+", "--keys") == "open/a\tfirst\n"
     assert device.run("topic", "consume", "--filter", "closed/#", code=1).stdout == b""

@@ -105,6 +105,7 @@ def test_a_certificate_needs_read_on_its_birth_and_no_deny_on_either_topic(secur
         assert site.retained(outsider, "$sparkplug/#", "$sparkplug/z") == []
 
         for user in (host, outsider):
+            site.allow(user, "read", "$replay/#")
             secured.allow(f"User:{user}", "describe,alter", "--cluster")
         api = Api(secured, basic(host, site.passwords[host]))
         until(lambda: api.get_status("/mqtt/retained") == 200, "the rule applies")

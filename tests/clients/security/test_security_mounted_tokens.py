@@ -91,6 +91,7 @@ def test_a_password_gains_nothing_from_the_default_of_mqtt_clients(node):
 
 def test_reads_and_deletions_are_confined_too_and_so_is_a_session(node, issuer):
     node.allow("User:cat", "describe,alter", "--cluster")
+    node.allow("User:cat", "read", "--mqtt", "$replay/#")
     for topic in ("fleet/cat/state", "fleet/cat/secret", "fleet/dog/state"):
         assert allowed(Api(node), topic, f"$delayed/600/{topic}") == [topic, f"$delayed/600/{topic}"]
 
