@@ -39,8 +39,11 @@ def test_existing_topics_get_the_durable_defaults(request, released, end_cluster
         sent.extend(values)
 
     send("before the upgrade")
-    cluster.stop()
+    # `cluster.stop` would discard the disks.
     for node in nodes:
+        node.process.terminate()
+    for node in nodes:
+        node.stop()
         del node.command
     cluster.start()
     cluster.wait_whole("events")
