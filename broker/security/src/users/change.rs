@@ -372,8 +372,11 @@ impl Users {
                 let checker = this.clone();
                 let importer = caller.clone();
                 let check = move || checker.check_import(&importer, users);
-                let checked = this.0.core.env.blocking("check users", check).await;
-                let checked = checked.ok_or_else(stopping)??;
+                let env = &this.0.core.env;
+                let checked = env
+                    .blocking("check users", check)
+                    .await
+                    .ok_or_else(stopping)??;
                 this.store_import(permit, &caller, &checked, keep_period)
                     .await
             };

@@ -262,8 +262,10 @@ impl Record {
         password: &[u8],
         random: &dyn Random,
     ) -> Credentials {
-        let salted = self.passwords().find(|one| !one.scram.is_empty());
-        let salted = salted.unwrap_or(&self.credentials);
+        let salted = self
+            .passwords()
+            .find(|one| !one.scram.is_empty())
+            .unwrap_or(&self.credentials);
         Credentials {
             id: known.id,
             rehashed_import: known.storable_import_digest(),

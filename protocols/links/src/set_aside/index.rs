@@ -148,7 +148,9 @@ impl Index {
     /// Notes the place in the log of an outbound message that has just been added.
     pub(super) fn note_source(&mut self, key: &str, is_unfit: bool, source: &Source) {
         let group = self.groups_mut(is_unfit).by_key.get_mut(key);
-        if let Some(group) = group.filter(|_| source.offset != NO_OFFSET) {
+        if source.offset != NO_OFFSET
+            && let Some(group) = group
+        {
             let lowest = group
                 .sources
                 .entry(source.partition)

@@ -46,7 +46,9 @@ impl SessionRights {
         delivery: &Delivery,
     ) -> Offer {
         let token = &delivery.token;
-        let (message, id) = (&*delivery.message, token.partition.topic);
+        let message = &*delivery.message;
+        let id = token.partition.topic;
+
         let may_be_history = match &token.origin {
             Origin::Shared(group) if !self.is_granted() && !group.admits(self.rights()) => {
                 return Offer::NotMember;
