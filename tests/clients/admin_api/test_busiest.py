@@ -45,7 +45,8 @@ def test_topics_are_ranked_by_the_readable_records_of_the_window(secured):
     api.post("/topics/create", name="plant", partitions=1)
     reader = Api(secured, basic("reader", secured.add_user("reader")))
     secured.allow("User:reader", "describe", "--cluster")
-    secured.allow("User:reader", "read", "--mqtt", "plant/#")
+    for topic_filter in ("plant/#", "$replay/#"):
+        secured.allow("User:reader", "read", "--mqtt", topic_filter)
     secured.deny("User:reader", "read", "--mqtt", "plant/secret")
     producer = Producer(secured.librdkafka())
     now_s = int(time.time())

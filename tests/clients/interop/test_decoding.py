@@ -374,6 +374,7 @@ def test_a_deny_rule_withholds_fields(secured):
         publish(Api(secured), f"plant/{name}", reading(7), retain=True)
     user = Api(secured, basic("worker", secured.add_user("worker")))
     secured.allow("User:worker", "describe", "--cluster")
+    secured.allow("User:worker", "read", "--mqtt", "$replay/#")
     for operation in ("read", "write"):
         secured.allow("User:worker", operation, "--mqtt", "plant/#")
         secured.deny("User:worker", operation, "--mqtt", "plant/secret")

@@ -43,6 +43,7 @@ def node(request, service):
         node.settings |= {f"mqtt.listeners.{name}.{key}": value for key, value in own.items() if value is not None}
     node.start()
     node.allow("User:ANONYMOUS", "read,write", "--mqtt", "#")
+    node.allow("User:ANONYMOUS", "read", "--mqtt", "$replay/#")
     node.allow("User:ANONYMOUS", "read", "--group", "mqtt:g")
     yield node
     node.stop()
