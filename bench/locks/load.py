@@ -41,7 +41,12 @@ LOADS = {
 
 @contextmanager
 def running(program: CountedProgram, load: Load) -> Iterator[list[Any]]:
-    settings = (f"--set=mainstem.io.shards={CORES}", f"--set=mainstem.scheduler={load.scheduler}")
+    settings = (
+        f"--set=mainstem.io.shards={CORES}",
+        f"--set=mainstem.scheduler={load.scheduler}",
+        # Otherwise the node chooses it some seconds after the first publish, and that change visits every partition.
+        "--set=mqtt.history.compression=gzip",
+    )
     home, binary = program.work / "nodes", str(program.path)
     server: Any = (MainstemCluster if load.nodes > 1 else targets.Mainstem)(home, binary, settings)
     try:

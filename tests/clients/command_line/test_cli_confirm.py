@@ -1,5 +1,6 @@
 """On a terminal, a destructive command says what will be lost. It asks a person, and pauses in a script."""
 
+import re
 import shlex
 import shutil
 import time
@@ -33,14 +34,19 @@ def cli(broker):
 
 def assert_asks(cli, line, loss, state):
     """Checks that the command `line` states `loss`, and changes what the command `state` prints only after a yes."""
-    before = cli.text(*state.split())
+
+    def read_state():
+        # A group's lag in seconds grows by itself.
+        return re.sub(r"lag_seconds=\S+", "", cli.text(*state.split()))
+
+    before = read_state()
     code, shown = cli.answered("", *line.split())
     assert code == 1 and loss in shown and shown.endswith("nothing was changed\n"), shown
     assert "mainstem: cluster at " in shown.partition(loss)[0], shown
-    assert cli.text(*state.split()) == before
+    assert read_state() == before
     code, shown = cli.answered("y", *line.split())
     assert code == 0, shown
-    until(lambda: cli.text(*state.split()) != before, "the change")
+    until(lambda: read_state() != before, "the change")
 
 
 def assert_silent(cli, line):

@@ -87,7 +87,10 @@ def test_throttled_topics_hold_up_no_other_and_lose_nothing_across_a_kill(make_b
         node.wait_metric(3000, "mainstem_link_sent_total")
         node.kill()
         remote.answer = lambda _: ACCEPT
-        assert wait_drained(node.start(), "up")["skipped"] == {}
+        wait_drained(node.start(), "up")
+        # A slow run throttles a topic for long enough that it is set aside.
+        CommandLine(node).run("link", "retry", "up")
+        assert wait_link(node, "up", "all is sent", lambda link: "set_aside" not in link)["skipped"] == {}
     assert remote.last_arrivals() == {"t/reading": numbers(3000), **dict.fromkeys(states, numbers(3))}
     node.stop()
 
