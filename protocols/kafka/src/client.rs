@@ -65,6 +65,7 @@ calls! {
     "SaslAuthenticate" SaslAuthenticateRequest 0..=1, NEVER, SASL_AUTHENTICATE;
     "Metadata" MetadataRequest 4..=10, 9, METADATA;
     "CreateTopics" CreateTopicsRequest 4..=4, NEVER, CREATE_TOPICS;
+    "DescribeConfigs" DescribeConfigsRequest 1..=2, NEVER, DESCRIBE_CONFIGS;
     "InitProducerId" InitProducerIdRequest 0..=1, NEVER, INIT_PRODUCER_ID;
     "Produce" ProduceRequest 3..=8, NEVER, PRODUCE;
     "ListOffsets" ListOffsetsRequest 2..=5, NEVER, LIST_OFFSETS;

@@ -40,6 +40,8 @@ pub(crate) struct Decoder<'a> {
     has_inbound: bool,
     /// The MQTT messages below this offset are marked as resent.
     resent_end: Offset,
+    /// Whether the deletions of retained messages are exempt from that.
+    repeats_deletions: bool,
 }
 
 impl<'a> Decoder<'a> {
@@ -56,6 +58,7 @@ impl<'a> Decoder<'a> {
             is_retained: of_mqtt.is_some_and(|(view, topic)| view.retains_last_values(topic)),
             has_inbound: false,
             resent_end: Offset::ZERO,
+            repeats_deletions: false,
             selection,
             image,
             topic: from.topic,
@@ -74,9 +77,11 @@ impl<'a> Decoder<'a> {
         self
     }
 
-    /// Marks the MQTT messages below `end` as resent (I-LINK-7).
-    pub(crate) fn resending_below(mut self, end: Offset) -> Self {
+    /// Marks the MQTT messages below `end` as resent (I-LINK-7). With `repeats_deletions`, the caller
+    /// must judge the deletions of retained messages.
+    pub(crate) fn resending_below(mut self, end: Offset, repeats_deletions: bool) -> Self {
         self.resent_end = end;
+        self.repeats_deletions = repeats_deletions;
         self
     }
 
@@ -214,7 +219,8 @@ impl<'a> Decoder<'a> {
         let batch = &Bytes::new();
         let (mut message, _) = marks.message(&self.mqtt_topic, &mapping::Source { batch });
         message.retain |= self.is_retained && !marks.is_historical();
-        if record.offset < self.resent_end {
+        let is_exempt = self.repeats_deletions && message.retain && message.payload.is_empty();
+        if record.offset < self.resent_end && !is_exempt {
             message.mark_resent();
         }
 
@@ -238,6 +244,7 @@ fn copy<'r>(record: &RecordView<'r>, mqtt_topic: Option<&'r str>, mark: &'r Mark
     Record {
         key: record.key.map(Bytes::copy_from_slice),
         age_ms: record.arrival.0.saturating_sub(record.timestamp.0),
+        is_outdated: false,
         content_bytes: len(record.key) + len(record.value) + header_bytes.sum::<usize>(),
         encoded: EncodedRecord::new(record.key, record.value, headers.chain([mark])),
     }

@@ -7,7 +7,7 @@
 //! the tails pass.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -31,8 +31,9 @@ use crate::{
     failure::Failure,
     metrics::{Counters, Skip},
     mqtt::SiteValues,
-    outbox::{Item, Progress, Source},
+    outbox::{Item, Outbox, Outgoing, Progress, Source},
     refill::{Refill, send_initial},
+    restores,
     running::Running,
     selection::Selection,
 };
@@ -44,6 +45,9 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The pause of a Kafka link that has caught up. Each read becomes a request, which costs both
 /// clusters far more than a record does.
 const REST: Duration = Duration::from_millis(15);
+
+/// The pause of a partition whose records the remote denies, once they can no longer be set aside.
+const POSTPONEMENT: Duration = Duration::from_secs(60);
 
 /// The lag in records from which an MQTT link uses the index. With less lag, the link reads every
 /// record.
@@ -59,6 +63,8 @@ struct Feed {
     /// The reader, and the subscription that wakes the loop. `None` while the partition cannot be
     /// read.
     reader: Option<(Reader, Box<dyn Send>)>,
+    /// The timestamp of the next record, while the partition is [postponed](Feeds::postpone).
+    postponed_ms: Option<i64>,
 }
 
 struct FeedsState {
@@ -221,7 +227,7 @@ impl Feeds {
     }
 
     /// The offset below which the link has sent a partition's records before a rewind.
-    fn resent_end(&self, id: PartitionId) -> Offset {
+    pub(crate) fn resent_end(&self, id: PartitionId) -> Offset {
         self.resent_ends.get(&id).copied().unwrap_or(Offset::ZERO)
     }
 
@@ -338,6 +344,48 @@ impl Feeds {
             && !self.has_read_initial.load(Ordering::Relaxed)
     }
 
+    /// Takes a parked record and the later ones of its partition out of the outbox, and reads them again
+    /// after a pause. Returns their order keys, or `None` if the record is not parked any more.
+    pub(crate) fn postpone(
+        &self,
+        outbox: &Outbox,
+        first: &Outgoing,
+        reason: &str,
+    ) -> Option<BTreeSet<String>> {
+        let id = first.source.partition;
+        let state = &mut *self.state.lock();
+        let keys = outbox.take_back(first)?;
+        let Some(feed) = state.feeds.get_mut(&id) else {
+            let (topic, count) = (&first.source.topic, keys.len() as u64);
+            self.counters
+                .lost_with(TopicText::plain("topic ").then_topic(topic), count);
+            return Some(keys);
+        };
+
+        self.counters.left_in_log(&first.source, reason);
+        feed.postponed_ms = Some(first.timestamp_ms);
+        state.follower.seek(id, first.source.offset);
+        let until = self.selection.node.env().now() + POSTPONEMENT;
+        state.follower.pause(id, until);
+        self.wake();
+        Some(keys)
+    }
+
+    /// Reads the postponed partitions again at once.
+    pub(crate) fn end_postponements(&self) {
+        if self.postponed_since_ms().is_some() {
+            self.state.lock().follower.resume();
+            self.wake();
+        }
+    }
+
+    /// The timestamp of the oldest record that waits in a postponed partition.
+    pub(crate) fn postponed_since_ms(&self) -> Option<i64> {
+        let state = self.state.lock();
+        let feeds = state.feeds.values();
+        feeds.filter_map(|feed| feed.postponed_ms).min()
+    }
+
     /// Wakes the loop, since a refill may have begun.
     pub(crate) fn wake(&self) {
         self.readable.notify_one();
@@ -407,6 +455,7 @@ impl Feeds {
                 tail: Arc::new(TailPosition::new(*id, Offset::ZERO)),
                 end: Offset::ZERO,
                 reader: None,
+                postponed_ms: None,
             });
             tails.push(Some(feed.tail.clone()));
             state.feeds.insert(*id, feed);
@@ -528,13 +577,15 @@ impl Feeds {
         let lost = |next: Offset, why| Some((vec![lose(image, from.clone(), next, why)], next));
         // Other links may have filled the memory during the read.
         let bytes_max = link.outbox.read_bytes_max();
-        let decoded = match found {
+        let resent_end = self.resent_end(id);
+        let repeats_deletions = offset < resent_end && link.restores.lock().is_resending;
+        let mut decoded = match found {
             Ok(chunk) if chunk.next > offset && knows_routes => {
                 let decoder =
                     Decoder::new(&self.selection, image, from.clone(), chunk.next.min(end));
                 let (mut items, next) = decoder
                     .within(bytes_max)
-                    .resending_below(self.resent_end(id))
+                    .resending_below(resent_end, repeats_deletions)
                     .decode(&chunk);
                 let record = image
                     .partition(id)
@@ -557,6 +608,15 @@ impl Feeds {
             _ => None,
         };
 
+        if repeats_deletions
+            && let Some((items, _)) = &mut decoded
+            && Box::pin(restores::mark_outdated_deletions(link, items, resent_end))
+                .await
+                .is_none()
+        {
+            decoded = None;
+        }
+
         let mut values = SiteValues::default();
         if let Some((items, _)) = &decoded {
             values.add_items(link, items);
@@ -570,8 +630,14 @@ impl Feeds {
         let Some(feed) = state.feeds.get_mut(&id) else {
             return;
         };
+        // The partition may have been postponed during the read.
+        if feed.postponed_ms.is_some() && state.follower.position(id) != Some(offset) {
+            return;
+        }
+
         match decoded {
             Some((items, next)) if reclaimed.is_ok() => {
+                feed.postponed_ms = None;
                 state.follower.seek(id, next);
                 link.outbox.push(items);
             }

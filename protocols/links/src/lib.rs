@@ -21,8 +21,8 @@
 //! ```
 //!
 //! Invariants:
-//! - I-LINK-1: a position passes only records that the remote has acknowledged, that are set aside durably,
-//!   or that are skipped and counted (`outbox/`).
+//! - I-LINK-1: a position passes only records that the remote has acknowledged, that are set aside durably
+//!   as copies or in a remainder, or that are skipped and counted (`outbox/`).
 //! - I-LINK-2: each connection sends from the first unacknowledged record on, in the order of each partition.
 //! - I-LINK-3: an inbound message is acknowledged only when it is durable here, in its topic or set aside,
 //!   or when it is skipped and counted (`mqtt/inbound.rs`).
@@ -33,7 +33,7 @@
 //!   message of a topic is the newest (`mqtt/window/`, `set_aside/`). Only an unfit message is passed
 //!   by later ones, and its retry is marked as resent unless it is still the retained value.
 //! - I-LINK-7: a record below a position that a rewind has left is sent without RETAIN, and marked as resent
-//!   (`rewind.rs`, `decode.rs`).
+//!   (`rewind.rs`, `decode.rs`). After a restore, a deletion that still holds is exempt (`restores.rs`).
 
 mod admin;
 mod checkpoint;

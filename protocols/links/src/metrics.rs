@@ -228,6 +228,11 @@ impl Counters {
         tracing::warn!(link = %self.link, %record, reason, "link set a rejected message aside");
     }
 
+    /// Logs `record` as the first of a rejected topic that waits in the log, without a copy.
+    pub(crate) fn left_in_log(&self, record: &dyn Display, reason: &str) {
+        tracing::warn!(link = %self.link, %record, reason, "rejected messages wait in the log, where retention may delete them");
+    }
+
     /// Reports the deletion of a topic that the link reads.
     pub(crate) fn deleted(&self, topic: &dyn Display) {
         self.deleted_topics.inc();

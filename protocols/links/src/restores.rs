@@ -11,6 +11,9 @@
 //!
 //! All numbers are hexadecimal. A partition without a position in the bookmark goes back as far as
 //! it may, which repeats records and loses none.
+//!
+//! Resent records replace no value. So a refill brings the present retained messages, and the link repeats
+//! the deletions of topics that have none.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -23,6 +26,7 @@ use crate::{
     LinkSpec,
     checkpoint::{Checkpoint, read_offsets, write_offsets},
     failure::{Failure, plain},
+    outbox::{Body, Item},
     refill::address_hash,
     running::Running,
 };
@@ -40,6 +44,8 @@ pub(crate) struct RemoteRestores {
     floors: BTreeMap<PartitionId, Offset>,
     /// The last restore that each host has named, by the hash of its address.
     seen: BTreeMap<u32, u64>,
+    /// Whether a restore is a cause of the records that the link sends again.
+    pub(crate) is_resending: bool,
 }
 
 /// A restore, as one host has named it.
@@ -149,6 +155,39 @@ pub(crate) async fn meet(
     Ok(())
 }
 
+/// Marks each deletion below `resent_end` as resent if its topic has a retained message again. Returns
+/// `None` if the retained messages are not known now.
+pub(crate) async fn mark_outdated_deletions(
+    link: &Running,
+    items: &mut [Item],
+    resent_end: Offset,
+) -> Option<()> {
+    let view = link.selection.view.as_ref()?;
+    let mut knows_retained = false;
+    for item in items {
+        let Item::Record(source, _, body) = item else {
+            continue;
+        };
+        let Body::Message(message) = &*body else {
+            continue;
+        };
+        if source.offset >= resent_end || !message.retain {
+            continue;
+        }
+
+        if !knows_retained {
+            let partitions = link.feeds.ends().into_keys().collect();
+            view.knows_retained(partitions).await.then_some(())?;
+            knows_retained = true;
+        }
+        let latest = view.latest_retained(&message.topic).await.ok()?;
+        if latest.is_some_and(|(value, _)| !value.message.payload.is_empty()) {
+            body.mark_resent();
+        }
+    }
+    Some(())
+}
+
 // === impl RemoteRestores ===
 
 impl RemoteRestores {
@@ -198,6 +237,7 @@ impl RemoteRestores {
         for (address, id) in &self.seen {
             writer.u32(*address).u64(*id);
         }
+        writer.u8(self.is_resending.into());
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Option<Self> {
@@ -208,6 +248,7 @@ impl RemoteRestores {
             selection,
             floors,
             seen: seen.into_iter().collect(),
+            is_resending: reader.bool()?,
         })
     }
 }

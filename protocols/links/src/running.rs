@@ -308,6 +308,8 @@ impl Running {
         let unread = self.feeds.unread();
         let (pending, since_ms) = self.outbox.backlog(self.link.created_ms);
         let time = self.remote.env.timeline();
+        let postponed_ms = self.feeds.postponed_since_ms().filter(|ms| *ms >= 0);
+        let since_ms = since_ms.into_iter().chain(postponed_ms).min();
         let age_ms = since_ms.map_or(0, |since| time.age_ms(since).max(0));
         let spec = &self.link.spec;
         let inbound = match Kind::of(spec) {
@@ -464,6 +466,7 @@ impl Running {
         }
         if let Some((restores, restore)) = checkpoint.restores.as_mut().zip(restore) {
             restores.note(restore);
+            restores.is_resending = true;
             // The resent records replace no value, so a refill brings the present ones.
             if let Some(copies) = &mut checkpoint.copies {
                 copies.filters.clear();
@@ -514,7 +517,9 @@ impl Running {
             self.observe_time();
             checkpoint.times = Some(self.times.to_store(&image, &checkpoint));
             if image.feature_level >= FeatureLevel::V9 {
-                checkpoint.restores = Some(self.restores.lock().clone());
+                let mut restores = self.restores.lock().clone();
+                restores.is_resending &= !checkpoint.resent_ends.is_empty();
+                checkpoint.restores = Some(restores);
             }
         }
         Ok(checkpoint)

@@ -15,7 +15,7 @@ from harness.scripted_remote import ACCEPT, CLOSE, NOT_AUTHORIZED, TOO_LARGE, Sc
 from harness.wait import until
 from links.test_links_inbound_rejections import LARGE, SMALL_TOPIC, lift_limit, wait_stored
 from links.test_links_inbound_rejections import wait_set_aside as wait_inbound
-from links.test_links_mqtt import cli, numbers, url, wait_blocked  # noqa: F401 a fixture
+from links.test_links_mqtt import cli, numbers, url  # noqa: F401 a fixture
 from links.test_links_set_aside import denying, wait_set_aside
 
 # ruff: noqa: F811 the imported fixture is an argument
@@ -70,7 +70,7 @@ def test_a_remote_of_mqtt_3_that_closes_at_a_picture_gets_the_later_messages_of_
         publish_all(broker, "closing", [picture] * 20, qos=0)
         publish_all(broker, "closing", ["c"])
         remote.wait_for("closing", "c")
-        wait_skipped(broker, "closing", {"too_large": 20})
+        wait_set_aside(broker, "closing", {"closing": 21})
         assert remote.logins == logins
 
         remote.answer = denying()
@@ -78,7 +78,36 @@ def test_a_remote_of_mqtt_3_that_closes_at_a_picture_gets_the_later_messages_of_
         wait_set_aside(broker, "closing", {})
         publish_all(broker, "closing", [picture, "d"])
         remote.wait_for("closing", "d")
-        assert remote.payloads("closing") == ["a", "b", "c", picture, picture, "d"]
+        assert remote.payloads("closing") == ["a", "b", "c", *[picture] * 22, "d"]
+
+
+def test_a_large_message_that_a_remote_of_mqtt_3_may_have_denied_is_never_skipped(make_broker):
+    node = make_broker("defaults-guess", {"mainstem.link.set.aside.max.bytes": 200_000})
+    large = [f"{number}" + "x" * 20_000 for number in range(20)]
+    with ScriptedRemote(lambda message: CLOSE if message.topic == "site/denied" else ACCEPT) as remote:
+        options = ("--out", "site/#", "--protocol", "3.1.1", "--max-inflight", 1, "--no-check")
+        CommandLine(node).run("link", "add", "up", "--url", remote.url, *options)
+        publish_all(node, "site/denied", large, qos=0)
+        publish_all(node, "site/meter", ["21"])
+        remote.wait_for("site/meter", "21")
+        wait_set_aside(node, "up", {"site/denied": 20})
+
+        remote.answer = denying()
+        CommandLine(node).run("link", "retry", "up")
+        wait_set_aside(node, "up", {})
+        assert remote.payloads("site/denied") == large
+        assert wait_drained(node, "up")["skipped"] == {}
+    node.stop()
+
+
+def test_a_close_below_the_known_limit_of_a_remote_is_a_denial(broker, cli):
+    large = "x" * 20_000
+    with ScriptedRemote(lambda message: CLOSE if message.payload == large else ACCEPT) as remote:
+        options = ("--out", "known", "--protocol", "3.1.1", "--max-inflight", 1, "--max-packet-size", 100_000)
+        cli.run("link", "add", "known", "--url", remote.url, *options, "--no-check")
+        publish_all(broker, "known", [large, "behind"])
+        wait_set_aside(broker, "known", {"known": 2})
+        assert remote.accepted == []
 
 
 @pytest.mark.parametrize("way", ["--out", "--in"])
@@ -140,11 +169,12 @@ def test_at_the_bound_a_picture_is_skipped_and_a_denied_message_is_not(make_brok
         wait_set_aside(node, "up", {"site/camera": 2, "site/denied": 2})
 
         publish_all(node, "site/denied", numbers(100))
-        assert wait_blocked(node, "up")["skipped"] == {}
+        wait_set_aside(node, "up", {"site/camera": 2, "site/denied": 102})
         remote.answer = rejecting_pictures
         CommandLine(node).run("link", "retry", "up", "--topic", "site/denied")
         wait_set_aside(node, "up", {"site/camera": 2})
-        assert remote.last_arrivals()["site/denied"] == numbers(100)
+        assert remote.payloads("site/denied") == ["1", "2", *numbers(100)]
+        assert wait_drained(node, "up")["skipped"] == {}
     node.stop()
 
 
@@ -197,6 +227,57 @@ def test_a_kafka_link_sets_a_large_record_aside_alone(broker, centre):
             source.write(topic, [b"a", os.urandom(20_000), b"b"], key="k")
             assert [record.value() for record in target.wait_for(topic, [b"b"])] == [b"a", b"b"]
         wait_inbound(broker, "records", {"records-out/k": 1, "records-in/k": 1})
+
+
+@pytest.mark.parametrize("policy", ["compact", "delete"])
+@pytest.mark.parametrize("way", ["--out", "--in"])
+def test_a_retried_record_replaces_no_newer_one_in_a_compacted_topic(broker, centre, way, policy):
+    name, large = f"table{way}-{policy}", os.urandom(20_000)
+    source, target = (broker, centre) if way == "--out" else (centre, broker)
+    up, down = Side(source.librdkafka()), Side(target.librdkafka())
+    up.create(name)
+    down.create(name, config={**SMALL_TOPIC, "cleanup.policy": policy})
+
+    with linked(broker, name, "--url", f"kafka://{centre.bootstrap}", way, name) as link:
+        up.write(name, [large], key="kept")
+        up.write(name, [large, b"newer"], key="replaced")
+        down.wait_for(name, [b"newer"])
+        wait_inbound(broker, name, {f"{name}/kept": 1, f"{name}/replaced": 1})
+
+        lift_limit(target, name)
+        link.run("retry")
+        expected = [(b"replaced", b"newer"), (b"kept", large)]
+        if policy == "compact":
+            wait_inbound(broker, name, {f"{name}/replaced": 1})
+            link.wait("the reason", lambda shown: "is compacted" in shown["set_aside_topics"][0]["reason"])
+        else:
+            wait_inbound(broker, name, {})
+            expected.append((b"replaced", large))
+        assert [(record.key(), record.value()) for record in down.read(name)] == expected
+
+
+def test_a_denied_inbound_message_of_qos_0_is_set_aside(make_secured, centre):
+    site = make_secured("defaults-qos0", {"mainstem.link.set.aside.max.bytes": 5000})
+    site.cli("user", "add", "uplink", "--no-password")
+    site.allow("User:uplink", "write", "--mqtt", "zero/open")
+    site.cli("link", "add", "down", "--url", url(centre), "--in", "zero/#", "--as", "uplink")
+    publish_all(centre, "zero/open", ["first"])
+    wait_stored(site, "zero", ["first"])
+    publish_all(centre, "zero/closed", ["lamp on"], qos=0)
+    wait_inbound(site, "down", {"zero/closed": 1})
+
+    # Only the message that the remote would send again may use the second half of the bound.
+    large = "x" * 3000
+    for qos in (0, 1):
+        publish_all(centre, "zero/closed", [large], qos=qos)
+    wait_inbound(site, "down", {"zero/closed": 2})
+    wait_skipped(site, "down", {"not_authorized": 1})
+
+    site.allow("User:uplink", "write", "--mqtt", "zero/closed")
+    site.cli("link", "retry", "down")
+    wait_inbound(site, "down", {})
+    assert stored(site, "zero") == ["first", "lamp on", large]
+    site.stop()
 
 
 @pytest.mark.parametrize("is_healed", [False, pytest.param(True, marks=pytest.mark.long)])

@@ -120,6 +120,28 @@ def test_a_restored_centre_gets_what_was_set_aside_at_its_backup_and_the_present
     old.stop()
 
 
+def test_a_restored_centre_loses_the_values_that_the_site_has_deleted_since(broker, make_broker, tmp_path):
+    old, new = make_broker("deleted-old"), make_broker("deleted-new")
+    with linked(broker, "deleted", "--url", url(old), "--out", "deleted/#") as link, device(broker) as pump:
+        for topic in ("gone", "back", "kept"):
+            pump.publish(f"deleted/{topic}", b"old", retain=True)
+        wait_retained(old, "deleted/kept", {"deleted/kept": "old"})
+        until(lambda: Api(old).get("/links/sites")["sites"], "the first report")
+        CommandLine(old).run("backup", "--to", f"file://{tmp_path}")
+
+        for topic, payload in (("gone", b""), ("back", b""), ("back", b"new"), ("end", b"end")):
+            pump.publish(f"deleted/{topic}", payload, retain=topic != "end")
+        until(lambda: "end" in stored(old, "deleted"), "the centre has all", LIMIT_S)
+        wait_drained(broker, "deleted")
+        old.stop()
+
+        CommandLine(new).run("restore", "--from", f"file://{tmp_path}")
+        link.run("alter", "--url", url(new))
+        until(lambda: "end" in stored(new, "deleted"), "the link rewinds by itself", LIMIT_S)
+        wait_retained(new, "deleted/#", {"deleted/back": "new", "deleted/kept": "old"})
+    new.stop()
+
+
 def test_a_restore_rewinds_no_link_beyond_its_last_change_of_filters(broker, make_broker, tmp_path):
     old = make_broker("filters-old")
     with linked(broker, "filters", "--url", url(old), "--out", "filters/open") as link:

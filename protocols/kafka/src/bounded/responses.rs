@@ -1,7 +1,7 @@
 //! The shapes of the responses that a link reads, in the versions that [`crate::client`] asks for.
 
 use super::schema::{
-    Scalar::{Bool, Bytes, I16, I32, I64, Str, Uuid},
+    Scalar::{Bool, Bytes, I8, I16, I32, I64, Str, Uuid},
     Struct, Tag,
     Type::{Many, Nested, One, Structs},
     all, from, plain, until,
@@ -48,6 +48,25 @@ pub(crate) static METADATA: Struct = plain(&[
 
 static CREATED_TOPIC: Struct = plain(&[all(One(Str)), all(One(I16)), all(One(Str))]);
 pub(crate) static CREATE_TOPICS: Struct = plain(&[all(One(I32)), all(Structs(&CREATED_TOPIC))]);
+
+static SYNONYM: Struct = plain(&[all(One(Str)), all(One(Str)), all(One(I8))]);
+static CONFIG: Struct = plain(&[
+    all(One(Str)),
+    all(One(Str)),
+    all(One(Bool)),
+    all(One(I8)),
+    all(One(Bool)),
+    all(Structs(&SYNONYM)),
+]);
+static DESCRIBED_RESOURCE: Struct = plain(&[
+    all(One(I16)),
+    all(One(Str)),
+    all(One(I8)),
+    all(One(Str)),
+    all(Structs(&CONFIG)),
+]);
+pub(crate) static DESCRIBE_CONFIGS: Struct =
+    plain(&[all(One(I32)), all(Structs(&DESCRIBED_RESOURCE))]);
 
 pub(crate) static INIT_PRODUCER_ID: Struct =
     plain(&[all(One(I32)), all(One(I16)), all(One(I64)), all(One(I16))]);

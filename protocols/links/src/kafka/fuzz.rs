@@ -37,6 +37,7 @@ pub fn response(input: &[u8]) -> &'static str {
         18 => decode::<m::ApiVersionsRequest>(version, frame).map(|_| "ApiVersions"),
         19 => decode::<m::CreateTopicsRequest>(version, frame).map(|_| "CreateTopics"),
         22 => decode::<m::InitProducerIdRequest>(version, frame).map(|_| "InitProducerId"),
+        32 => decode::<m::DescribeConfigsRequest>(version, frame).map(|_| "DescribeConfigs"),
         _ => decode::<m::SaslAuthenticateRequest>(version, frame).map(|response| {
             let scram = Scram::new("SCRAM-SHA-256", "user", "nonce".to_owned());
             match scram.and_then(|scram| scram.challenge(&response.auth_bytes)) {

@@ -36,7 +36,7 @@ pub(super) struct LocalTopic<'a> {
     link: &'a Running,
     topic: Arc<Topic>,
     batch_bytes_max: usize,
-    needs_key: bool,
+    pub(super) is_compacted: bool,
     /// The rule that marks records. `None` unless the topic is framed.
     framing: Option<Framing>,
     timestamps: RangeInclusive<i64>,
@@ -83,7 +83,7 @@ impl<'a> LocalTopic<'a> {
             link,
             topic,
             batch_bytes_max: config.batch_bytes_max().saturating_sub(BATCH_HEADER_BYTES),
-            needs_key: config.cleanup.compact,
+            is_compacted: config.cleanup.compact,
             timestamps: match config.message_timestamp_type {
                 TimestampType::LogAppendTime => i64::MIN..=i64::MAX,
                 TimestampType::CreateTime => {
@@ -116,7 +116,7 @@ impl<'a> LocalTopic<'a> {
     ) -> Result<EncodedRecord, Unfit> {
         let invalid = |why| Unfit::Invalid(format!("local topic {}: {why}", self.topic.name));
         let too_large = || invalid("the record exceeds its max.message.bytes");
-        if self.needs_key && record.key.is_none() {
+        if self.is_compacted && record.key.is_none() {
             return Err(invalid("it is compacted, and the record has no key"));
         }
         if record.timestamp != TimestampMs::NONE && !self.timestamps.contains(&record.timestamp.0) {

@@ -8,6 +8,7 @@
 pub(crate) mod client;
 mod cluster;
 mod committed;
+mod compaction;
 mod connection;
 mod epochs;
 mod fingerprint;

@@ -22,6 +22,7 @@ use mainstem_record::{Codec, ProducerEpoch, ProducerId, partition_for_key};
 use super::{
     RetryWindow, TRANSIT_LOOK, accepted,
     cluster::Cluster,
+    compaction,
     connection::{Connection, SILENCE_MAX},
     described, epochs, local_name,
     queue::{CODECS, IN_FLIGHT_MAX, PartitionQueue, record_of},
@@ -294,7 +295,12 @@ impl<'a> Producer<'a> {
                 Event::Response(leader, response) => {
                     self.settle(&mut session, leader, &response)?
                 }
-                Event::Records(records) => self.enqueue(&session, records)?,
+                Event::Records(mut records) => {
+                    if records.iter().any(|record| record_of(record).is_outdated) {
+                        Box::pin(self.withhold_outdated(&mut session, &mut records)).await;
+                    }
+                    self.enqueue(&session, records)?;
+                }
                 Event::Lingered => session.linger = None,
                 Event::InTransit => {}
                 Event::Idle => {
@@ -319,6 +325,25 @@ impl<'a> Producer<'a> {
         self.queues
             .values_mut()
             .find(|queue| queue.may_seal_ahead(REQUEST_BYTES_MAX))
+    }
+
+    /// Sets the outdated records of compacted topics aside again, and takes them out of `records`.
+    async fn withhold_outdated(&self, session: &mut Session, records: &mut Vec<Arc<Outgoing>>) {
+        let mut outdated = BTreeMap::<usize, Vec<u64>>::new();
+        for record in records.iter().filter(|one| record_of(one).is_outdated) {
+            if let Some(place) = self.places.get(&*record.source.topic) {
+                outdated.entry(*place).or_default().push(record.sequence);
+            }
+        }
+
+        let (link, address) = (self.link, &session.cluster.control.address);
+        for (place, sequences) in outdated {
+            let topic = &self.names[place];
+            if let Some(reason) = compaction::obstacle(&link.remote, address, topic).await {
+                link.outbox.reject(&sequences, &reason);
+            }
+        }
+        records.retain(|record| link.outbox.is_pending(record.sequence));
     }
 
     /// Assigns records to remote partitions. Records without a key stay in the order of the local

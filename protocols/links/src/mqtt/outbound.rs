@@ -13,7 +13,7 @@ use super::{
     flights::{EXACT_IDS, Flight, Flights},
     lanes::Lanes,
     login::{Terms, explain, lost, malformed},
-    oversized::Oversized,
+    oversized::{Oversized, Verdict},
     throttle::Sample,
     two_way::Contests,
     window::Window,
@@ -22,7 +22,7 @@ use crate::{
     condition::{TRANSIT_BYTES_MIN, Transit},
     failure::{Failure, plain},
     metrics::Skip,
-    outbox::{Body, Outgoing},
+    outbox::{Body, Outgoing, SEEMS_TOO_LARGE},
     refill::{NO_OFFSET, may_delete},
     remote::slow_line_time,
     running::Running,
@@ -31,8 +31,8 @@ use crate::{
 
 /// After this many closes at the same message, messages are sent singly.
 const CLOSES_MAX: u32 = 3;
-/// A remote of MQTT 3 gives no reason for a close. A message above this size then counts as too large,
-/// and a smaller one as denied.
+/// A remote of MQTT 3 gives no reason for a close. Unless the link knows the remote's limit, a message
+/// above this size may then be too large. Any other counts as denied.
 const COMMON_BYTES_MAX: usize = 16 << 10;
 /// The bytes after which one call stops encoding messages.
 const WRITE_BYTES: usize = 1 << 20;
@@ -214,9 +214,11 @@ impl<'a> Outbound<'a> {
                 continue;
             }
 
-            if record.set_aside_as.is_none() && self.closes.oversized.covers(&record, now) {
+            if record.set_aside_as.is_none()
+                && let Some(verdict) = self.closes.oversized.verdict_on(&record, now)
+            {
                 let how = "has closed the connection at a message of this topic that was no larger";
-                self.set_aside(&record, Some(Skip::TooLarge), how);
+                self.set_aside_large(&record, verdict, how);
                 continue;
             }
 
@@ -362,8 +364,29 @@ impl<'a> Outbound<'a> {
             }
         }
 
+        self.forget_parked(record);
+    }
+
+    /// Sets a large message aside alone. If the remote has not said that it is too large, it must not be
+    /// skipped, and so counts as denied once room is short.
+    fn set_aside_large(&mut self, record: &Outgoing, verdict: Verdict, how: &str) {
+        let link = self.link;
+        let bytes = record.body.queued_bytes();
+        match verdict {
+            Verdict::TooLarge => self.set_aside(record, Some(Skip::TooLarge), how),
+            Verdict::Unexplained if link.set_aside.has_room_for_guess(bytes) => {
+                link.outbox
+                    .reject_unfit(record.sequence, Skip::TooLarge, SEEMS_TOO_LARGE);
+                self.forget_parked(record);
+            }
+            Verdict::Unexplained => self.set_aside(record, None, how),
+        }
+    }
+
+    /// Takes the messages out of the window that the outbox has parked with `record`.
+    fn forget_parked(&mut self, record: &Outgoing) {
         for later in self.window.from(record).iter().rev() {
-            if !outbox.is_pending(later.sequence) {
+            if !self.link.outbox.is_pending(later.sequence) {
                 self.forget(later);
             }
         }
@@ -530,10 +553,14 @@ impl<'a> Outbound<'a> {
 
         // A topic that is tried every minute must not cost several connections each time.
         let how = format!("does not take it: {}", failure.reason);
-        let retried: Vec<_> = self
+        let mut retried: Vec<_> = self
             .in_flight()
             .filter(|record| record.set_aside_as.is_some())
             .collect();
+        // An unfit message is the likelier cause, and must not keep the others from their try.
+        if retried.iter().any(|record| record.is_unfit) {
+            retried.retain(|record| record.is_unfit);
+        }
         if !retried.is_empty() && self.link.on_reject() == OnReject::Continue {
             for record in retried {
                 self.set_aside(&record, reason.and_then(flaw_of), &how);
@@ -569,13 +596,24 @@ impl<'a> Outbound<'a> {
         }
         // A single close without a reason may have been a fault of the line.
         let flaw = reason.and_then(flaw_of);
-        if closes > 1 || flaw.is_some() {
-            let is_large = reason.is_none() && first.body.content_bytes() > COMMON_BYTES_MAX;
-            let flaw = flaw.or(is_large.then_some(Skip::TooLarge));
-            if flaw == Some(Skip::TooLarge) && self.link.on_reject() == OnReject::Continue {
-                self.closes.oversized.note_close(&first, self.now());
+        if closes <= 1 && flaw.is_none() {
+            return failure;
+        }
+
+        let may_be_too_large = reason.is_none()
+            && self.link.remote.spec.max_packet_size.is_none()
+            && first.body.content_bytes() > COMMON_BYTES_MAX;
+        let verdict = match flaw {
+            Some(Skip::TooLarge) => Some(Verdict::TooLarge),
+            _ => may_be_too_large.then_some(Verdict::Unexplained),
+        };
+        match verdict {
+            Some(verdict) if self.link.on_reject() == OnReject::Continue => {
+                let now = self.now();
+                self.closes.oversized.note_close(&first, verdict, now);
+                self.set_aside_large(&first, verdict, &how);
             }
-            self.set_aside(&first, flaw, &how);
+            _ => self.set_aside(&first, flaw, &how),
         }
         failure
     }

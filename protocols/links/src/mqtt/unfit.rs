@@ -88,8 +88,7 @@ pub(super) fn reject(
     let Content::Message(Publish { topic, qos, .. }) = &arrival.content else {
         return Ok(());
     };
-    let waits_for_right = *qos != QoS::AtMostOnce && link.on_reject() == OnReject::Continue;
-    if rejection != Rejection::NotAuthorized || waits_for_right {
+    if rejection != Rejection::NotAuthorized || link.on_reject() == OnReject::Continue {
         arrival.unfit = Some(Box::new(Unfit::Rejected(rejection)));
         return Ok(());
     }
@@ -131,8 +130,11 @@ pub(super) fn divert(
     let on_reject = link.on_reject();
     let flaw = arrival.unfit.as_deref().and_then(Unfit::flaw);
     let is_unfit = flaw.is_some() && on_reject == OnReject::Continue;
-    if is_unfit && publish.qos == QoS::AtMostOnce {
-        return Err(reason);
+    if publish.qos == QoS::AtMostOnce && on_reject == OnReject::Continue {
+        let bytes = set_aside.pending_held_bytes() + arrival.receipt.bytes;
+        if is_unfit || !link.set_aside.has_room_for_qos_0(bytes) {
+            return Err(reason);
+        }
     }
 
     let body = match arrival.unfit.as_deref() {
@@ -176,7 +178,15 @@ pub(super) fn block(link: &Running, arrival: &mut Arrival, reason: &str) -> Resu
     };
 
     let name = name_of(topic);
-    let why = match (qos, arrival.unfit.as_deref().and_then(Unfit::flaw)) {
+    let unfit = arrival.unfit.as_deref();
+    let cause = match unfit {
+        Some(unfit) => Some(unfit.reason()),
+        None => link.set_aside.inbound.reason_to_hold(topic),
+    };
+    let is_denied = cause == Some(Unfit::Rejected(Rejection::NotAuthorized).reason());
+
+    let why = match (qos, unfit.and_then(Unfit::flaw)) {
+        (QoS::AtMostOnce, _) if is_denied => Skip::NotAuthorized,
         (QoS::AtMostOnce, flaw) => flaw.unwrap_or(Skip::TooLarge),
         (_, Some(flaw)) if link.on_reject() == OnReject::Continue => flaw,
         _ if link.take_skip(&name) => Skip::Operator,

@@ -23,7 +23,7 @@ use self::{
     queue::{Gate, Outcome, Queue},
 };
 pub(crate) use self::{
-    queue::{Cause, FOLLOWS_REJECTED, Item, Progress, Retry},
+    queue::{Cause, FOLLOWS_REJECTED, Item, Progress, Retry, SEEMS_TOO_LARGE},
     record::{Body, Outgoing, Record, Source, record_order_key},
 };
 use crate::{
@@ -51,6 +51,8 @@ const FEW_BYTES: usize = STEP_BYTES_MIN / 2;
 const TAKE_BYTES: usize = 1 << 20;
 /// The longest time for which the end of a retry holds up other records.
 const GATE_WAIT: Duration = Duration::from_secs(3);
+
+pub(crate) const NO_LONGER_SELECTED: &str = "it no longer matches --out";
 
 pub(crate) struct Outbox {
     selection: Arc<Selection>,
@@ -185,18 +187,17 @@ impl Outbox {
             let Some(record) = record else { continue };
             queue.untaken_bytes -= record.body.queued_bytes();
 
+            let is_retried = record.set_aside_as.is_some();
             if let Some(why) = self.freshness.staleness(&record) {
                 queue.settle(record.sequence, Some(why));
                 continue;
-            } else if record.set_aside_as.is_some() {
-                if !self.selection.names(&record) {
-                    queue.reject(&[record.sequence], "it no longer matches --out");
-                    continue;
-                }
-            } else if !self.selection.allows(&record)? {
+            } else if is_retried && !self.selection.names(&record) {
+                queue.reject(&[record.sequence], NO_LONGER_SELECTED);
+                continue;
+            } else if (!is_retried || record.is_from_log) && !self.selection.allows(&record)? {
                 queue.settle(record.sequence, Some(Skip::NotAuthorized));
                 continue;
-            } else if queue.is_held(&record) {
+            } else if !is_retried && queue.is_held(&record) {
                 queue.park(record, None);
                 continue;
             }
@@ -361,6 +362,18 @@ impl Outbox {
         parked
     }
 
+    /// The bytes of the parked records that are unfit.
+    pub(crate) fn parked_unfit_bytes(&self) -> usize {
+        let queue = self.queue.lock();
+        let bytes_at = |sequence: &u64| match queue.outcome_at(*sequence) {
+            Some(Outcome::Parked(record, Cause { flaw: Some(_), .. })) => {
+                record.body.queued_bytes()
+            }
+            _ => 0,
+        };
+        queue.parked.iter().map(bytes_at).sum()
+    }
+
     /// Lets the position pass parked records that are now set aside durably.
     pub(crate) fn pass_parked<'a>(&self, records: impl Iterator<Item = &'a Arc<Outgoing>>) {
         self.change(|queue| {
@@ -375,6 +388,17 @@ impl Outbox {
             }
         });
         self.emptied.notify_one();
+    }
+
+    /// Forgets a parked record and the later ones of its partition, which the caller must read again.
+    /// Returns their order keys, or `None` if the record is not parked any more.
+    pub(crate) fn take_back(&self, first: &Outgoing) -> Option<BTreeSet<String>> {
+        let keys = self.change(|queue| {
+            let is_parked = queue.parked.contains(&first.sequence);
+            is_parked.then(|| queue.take_back(first))
+        });
+        self.emptied.notify_one();
+        keys
     }
 
     /// Holds the order keys whose records an earlier run of the link has set aside.
@@ -400,7 +424,33 @@ impl Outbox {
         kept
     }
 
-    /// Begins to watch MQTT topics for new records, until [`Outbox::push_retried`].
+    /// Notes that the last record of a Kafka link's order key is an inbound one that is unfit.
+    pub(crate) fn note_unreplaced(&self, key: String) {
+        self.queue.lock().unreplaced.insert(key);
+    }
+
+    /// Notes an inbound record of a local Kafka topic, which replaces any unfit one of its key.
+    pub(crate) fn note_replacement(&self, topic: &str, key: Option<&[u8]>) {
+        let unreplaced = &mut self.queue.lock().unreplaced;
+        if !unreplaced.is_empty() {
+            unreplaced.remove(&*record_order_key(topic, key));
+        }
+    }
+
+    /// Returns those of a Kafka link's order `keys` that have had no record since their last unfit one.
+    /// Only this run of the link counts.
+    pub(crate) fn unreplaced(&self, mut keys: BTreeSet<String>) -> BTreeSet<String> {
+        let queue = self.queue.lock();
+        keys.retain(|key| queue.unreplaced.contains(key));
+        if !keys.is_empty() {
+            for open in queue.pending_of(queue.first, |key| keys.contains(key)) {
+                keys.remove(&*open.order_key());
+            }
+        }
+        keys
+    }
+
+    /// Begins to watch order keys for new records, until [`Outbox::push_retried`].
     pub(crate) fn watch(&self, topics: BTreeSet<String>) {
         self.queue.lock().unchanged = topics;
     }
@@ -409,7 +459,7 @@ impl Outbox {
     /// record is among `records`.
     ///
     /// An unfit record is marked as resent, unless its number is in `present_values` and its
-    /// [watched](Outbox::watch) topic has had no new record.
+    /// [watched](Outbox::watch) order key has had no new record.
     pub(crate) fn push_retried(
         &self,
         records: Vec<Outgoing>,
@@ -425,7 +475,7 @@ impl Outbox {
                     .is_some_and(|number| present_values.contains(&number))
                     && unchanged.contains(&*record.order_key());
                 if record.is_unfit && !is_present {
-                    record.mark_resent();
+                    record.body.mark_resent();
                 }
                 queue.push(Item::Retried(record));
             }

@@ -22,6 +22,11 @@ use crate::{
 /// The reason of a record that the remote has not rejected itself.
 pub(crate) const FOLLOWS_REJECTED: &str = "an earlier message of its topic is set aside";
 
+/// The reason of a large message at which a remote closes the connection without saying why. Such a
+/// message is unfit only by a guess, and so is never skipped.
+pub(crate) const SEEMS_TOO_LARGE: &str = "the remote closes the connection at a message of this size, \
+    which may be too large or denied; give its limit as --max-packet-size";
+
 /// The number of entries that end behind an open record before the queue drops them.
 const THIN_AFTER: usize = 8192;
 
@@ -123,8 +128,10 @@ pub(super) struct Queue {
     /// too.
     pub(super) held: BTreeSet<String>,
     pub(super) gate: Gate,
-    /// The MQTT topics that have had no new record since [`super::Outbox::watch`].
+    /// The order keys that have had no new record since [`super::Outbox::watch`].
     pub(super) unchanged: BTreeSet<String>,
+    /// The order keys of a Kafka link whose last record in either direction is unfit.
+    pub(super) unreplaced: BTreeSet<String>,
     /// The outcomes of retried records, and of parked records that an operator has skipped.
     pub(super) retries: Vec<(Arc<Outgoing>, Retry)>,
 }
@@ -150,6 +157,7 @@ impl Outcome {
 impl Queue {
     pub(super) fn push(&mut self, item: Item) {
         let sequence = self.end;
+        let is_from_log = matches!(item, Item::Record(..));
         let live = |source, timestamp_ms, body| Outgoing {
             sequence,
             source,
@@ -157,6 +165,7 @@ impl Queue {
             body,
             set_aside_as: None,
             is_unfit: false,
+            is_from_log,
         };
 
         let (progress, record) = match item {
@@ -269,6 +278,9 @@ impl Queue {
         let skipped = |why| Outcome::Skipped(record.source.clone(), why, 1);
         self.replace(&record, skip.map_or(Outcome::Sent, skipped));
         self.uncounted += u64::from(skip.is_none());
+        if !self.unreplaced.is_empty() {
+            self.unreplaced.remove(&*record.order_key());
+        }
         if was_parked || record.set_aside_as.is_some() {
             self.retries.push((record, Retry::Ended));
         }
@@ -289,7 +301,7 @@ impl Queue {
     }
 
     /// Parks a record that is too large or invalid, without the later records of its order key. A
-    /// message of QoS 0 is skipped instead.
+    /// message of QoS 0 is skipped instead, unless it only [seems](SEEMS_TOO_LARGE) too large.
     pub(super) fn reject_unfit(&mut self, sequence: u64, flaw: Skip, reason: &str) {
         let Some(record) = self.pending_at(sequence).cloned() else {
             return;
@@ -297,8 +309,15 @@ impl Queue {
         if record.is_unfit {
             return self.park(record, Some(reason.into()));
         }
-        if matches!(&record.body, Body::Message(message) if message.qos == QoS::AtMostOnce) {
-            return self.settle(sequence, Some(flaw));
+        match &record.body {
+            Body::Message(message) => {
+                if message.qos == QoS::AtMostOnce && reason != SEEMS_TOO_LARGE {
+                    return self.settle(sequence, Some(flaw));
+                }
+            }
+            Body::Record(_) => {
+                self.unreplaced.insert(record.order_key().into_owned());
+            }
         }
 
         // A record of a held order key is stored anew too, so that it no longer holds the others.
@@ -346,6 +365,29 @@ impl Queue {
             }
         }
         self.held.extend(keys);
+    }
+
+    /// Forgets the entries of a parked record's partition from that record on, so that no position
+    /// passes them until they are read again. Returns the order keys of the forgotten records.
+    pub(super) fn take_back(&mut self, first: &Outgoing) -> BTreeSet<String> {
+        let partition = first.source.partition;
+        let mut keys = BTreeSet::new();
+        for index in self.index_from(first.sequence)..self.entries.len() {
+            let entry = &mut self.entries[index];
+            if !matches!(entry.progress, Progress::Log(id, _) if id == partition) {
+                continue;
+            }
+
+            entry.progress = Progress::None;
+            match entry.outcome.open().cloned() {
+                Some(record) => {
+                    keys.insert(record.order_key().into_owned());
+                    self.replace(&record, Outcome::Nothing);
+                }
+                None => entry.outcome = Outcome::Nothing,
+            }
+        }
+        keys
     }
 
     /// Whether a record of the log has to follow earlier ones that are set aside.
@@ -472,6 +514,7 @@ mod tests {
             };
             let record = Record {
                 age_ms: 0,
+                is_outdated: false,
                 key: None,
                 encoded: EncodedRecord::new(None, None, []),
                 content_bytes: 0,
@@ -520,6 +563,22 @@ mod tests {
                 found: 2
             })
         ));
+    }
+
+    #[test]
+    fn no_position_passes_a_record_that_is_taken_back() {
+        let metrics = Metrics::new(&prometheus::Registry::new()).unwrap();
+        let (mut queue, partition) = three_records();
+        let second = queue.pending_at(1).unwrap().clone();
+        queue.reject(&[1], "denied");
+        queue.settle(2, None);
+
+        queue.take_back(&second);
+        queue.settle(0, None);
+        queue.advance(&metrics.counters("x"));
+        assert_eq!(queue.sent.offsets[&partition], Offset(11));
+        assert_eq!((queue.open, queue.parked.len()), (0, 0));
+        assert_eq!((queue.open_bytes, queue.untaken_bytes), (0, 0));
     }
 
     #[test]

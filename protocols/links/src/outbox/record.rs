@@ -28,6 +28,8 @@ pub(crate) struct Record {
     pub(crate) content_bytes: usize,
     /// The milliseconds by which the record's timestamp precedes its arrival.
     pub(crate) age_ms: i64,
+    /// Whether a later record of the same key may have been copied before this one.
+    pub(crate) is_outdated: bool,
 }
 
 #[derive(Debug)]
@@ -50,6 +52,8 @@ pub(crate) struct Outgoing {
     pub(crate) set_aside_as: Option<u64>,
     /// Whether the record was set aside alone, as too large or invalid.
     pub(crate) is_unfit: bool,
+    /// Whether the record was read from the log, and can be read there again.
+    pub(crate) is_from_log: bool,
 }
 
 /// Returns the order key of a Kafka record, in either direction.
@@ -103,6 +107,28 @@ impl Body {
         };
         bytes + OVERHEAD_BYTES
     }
+
+    /// Makes the record replace no retained or last value at the remote.
+    pub(crate) fn mark_resent(&mut self) {
+        match self {
+            Self::Message(message) => {
+                let mut resent = Message::new(
+                    message.topic.clone(),
+                    message.payload.clone(),
+                    (message.qos, false),
+                    message.properties.clone(),
+                    message.timestamp_ms,
+                );
+                resent.mark_resent();
+                *message = Arc::new(resent);
+            }
+            Self::Record(record) => {
+                let (name, value) = (RESENT_HEADER.as_bytes(), RESENT_VALUE.as_bytes());
+                record.encoded = record.encoded.with_header(name, value);
+                record.is_outdated = record.key.is_some();
+            }
+        }
+    }
 }
 
 // === impl Outgoing ===
@@ -114,26 +140,6 @@ impl Outgoing {
         match &self.body {
             Body::Message(message) => Cow::Borrowed(&message.topic),
             Body::Record(record) => record_order_key(&self.source.topic, record.key.as_deref()),
-        }
-    }
-
-    /// Makes the record replace no retained or last value at the remote.
-    pub(crate) fn mark_resent(&mut self) {
-        match &mut self.body {
-            Body::Message(message) => {
-                let mut resent = Message::new(
-                    message.topic.clone(),
-                    message.payload.clone(),
-                    (message.qos, false),
-                    message.properties.clone(),
-                    message.timestamp_ms,
-                );
-                resent.mark_resent();
-                *message = Arc::new(resent);
-            }
-            Body::Record(Record { encoded, .. }) => {
-                *encoded = encoded.with_header(RESENT_HEADER.as_bytes(), RESENT_VALUE.as_bytes());
-            }
         }
     }
 

@@ -143,6 +143,11 @@ impl InboundSetAside {
         self.index.lock().bytes(is_unfit)
     }
 
+    /// The reason of the last rejection of a held order key.
+    pub(crate) fn reason_to_hold(&self, order_key: &str) -> Option<String> {
+        self.index.lock().reason_to_hold(order_key)
+    }
+
     fn key(&self, number: u64) -> Key {
         let link_id = self.link.id;
         Key { link_id, number }
@@ -315,6 +320,11 @@ impl InboundWriter<'_> {
         self.pending_keys.contains(order_key) || self.set_aside.index.lock().holds(order_key)
     }
 
+    /// The size of the held messages that the next flush writes.
+    pub(crate) fn pending_held_bytes(&self) -> usize {
+        self.pending_held_bytes
+    }
+
     /// Whether the transport should flush before it adds another message.
     pub(crate) fn is_full(&self) -> bool {
         self.pending_held_bytes + self.pending_unfit_bytes >= APPEND_BYTES_MAX
@@ -464,7 +474,10 @@ impl InboundWriter<'_> {
                 InboundBody::Message(message) => {
                     Box::pin(mqtt::keep_newer_value(link, message, is_last)).await?;
                 }
-                InboundBody::Record(record) => record.is_resent = true,
+                InboundBody::Record(record) => {
+                    let key = BTreeSet::from([message.order_key.clone()]);
+                    record.is_resent = !is_last || link.outbox.unreplaced(key).is_empty();
+                }
                 InboundBody::Malformed(_) => {}
             }
         }

@@ -3,14 +3,16 @@
 //!
 //! A **held** message keeps the later ones of its order key waiting, and they are retried in order.
 //! An **unfit** message was too large or invalid. It holds nothing, and is retried by itself.
+//! A [`Remainder`] has the place of a held message, and counts for all that it stands for.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mainstem_admin_types::links::SetAsideTopic;
 use mainstem_record::{Offset, PartitionId};
 
+use super::remainder::Remainder;
 use crate::{
-    outbox::{FOLLOWS_REJECTED, Source},
+    outbox::{FOLLOWS_REJECTED, SEEMS_TOO_LARGE, Source},
     refill::NO_OFFSET,
 };
 
@@ -36,6 +38,10 @@ struct Group {
     reason: String,
     /// The lowest source in each partition, of all messages that the group has had.
     sources: BTreeMap<PartitionId, Offset>,
+    /// The remainders among `messages`, by number.
+    remainders: BTreeMap<u64, Remainder>,
+    /// The numbers of the messages that only [seem](SEEMS_TOO_LARGE) too large.
+    guesses: BTreeSet<u64>,
 }
 
 /// The held messages, or the unfit ones.
@@ -54,6 +60,7 @@ pub(super) struct Index {
     pub(super) retried: BTreeSet<String>,
     /// The order key of each unfit message that a retry is sending, by the message's number.
     retried_unfit: BTreeMap<u64, String>,
+    /// The number of messages, including those that remainders stand for.
     pub(super) count: u64,
     /// The highest number that a message has had.
     pub(super) last_number: u64,
@@ -64,6 +71,15 @@ pub(super) fn merge_topic(topics: &mut Vec<SetAsideTopic>, topic: SetAsideTopic)
     match topics.iter_mut().find(|known| known.topic == topic.topic) {
         Some(known) => known.messages += topic.messages,
         None => topics.push(topic),
+    }
+}
+
+// === impl Group ===
+
+impl Group {
+    fn count(&self) -> u64 {
+        let in_log: u64 = self.remainders.values().map(|rest| rest.count).sum();
+        (self.messages.len() - self.remainders.len()) as u64 + in_log
     }
 }
 
@@ -83,21 +99,20 @@ impl Groups {
         messages.get(place.ok()?)
     }
 
-    /// Returns whether there was such a message.
-    fn remove(&mut self, key: &str, number: u64) -> bool {
-        let Some(Group { messages, .. }) = self.by_key.get_mut(key) else {
-            return false;
-        };
+    /// Returns the number of messages that the removed entry has counted for.
+    fn remove(&mut self, key: &str, number: u64) -> Option<u64> {
+        let group = self.by_key.get_mut(key)?;
+        let messages = &mut group.messages;
         let place = messages.binary_search_by_key(&number, |message| message.number);
-        let Some(removed) = place.ok().and_then(|place| messages.remove(place)) else {
-            return false;
-        };
+        let removed = messages.remove(place.ok()?)?;
+        let remainder = group.remainders.remove(&number);
+        group.guesses.remove(&number);
 
         self.bytes -= removed.bytes;
         if messages.is_empty() {
             self.by_key.remove(key);
         }
-        true
+        Some(remainder.map_or(1, |remainder| remainder.count))
     }
 
     /// Returns the group of one order key, or all groups.
@@ -137,7 +152,12 @@ impl Index {
                 messages: VecDeque::new(),
                 reason: reason.to_owned(),
                 sources: BTreeMap::new(),
+                remainders: BTreeMap::new(),
+                guesses: BTreeSet::new(),
             });
+        if reason == SEEMS_TOO_LARGE {
+            group.guesses.insert(stored.number);
+        }
         group.messages.push_back(stored);
         groups.bytes += stored.bytes;
 
@@ -194,10 +214,22 @@ impl Index {
     pub(super) fn retry_held(&mut self, key: Option<&str>) -> usize {
         let mut count = 0;
         for (key, group) in self.held.select(key) {
-            count += group.messages.len();
+            count += group.count() as usize;
             self.retried.insert(key.clone());
         }
         count
+    }
+
+    /// Begins the retry of the first message that only seems too large, of each order key or only of
+    /// the held ones.
+    pub(super) fn retry_guesses(&mut self, only_held: bool) {
+        for (key, group) in &self.unfit.by_key {
+            if let Some(first) = group.guesses.first()
+                && (!only_held || self.held.by_key.contains_key(key))
+            {
+                self.retried_unfit.insert(*first, key.clone());
+            }
+        }
     }
 
     /// Ends the retries of the order keys that have no message left.
@@ -215,9 +247,19 @@ impl Index {
 
     pub(super) fn remove(&mut self, key: &str, number: u64) {
         self.retried_unfit.remove(&number);
-        if self.held.remove(key, number) || self.unfit.remove(key, number) {
-            self.count -= 1;
+        if let Some(count) = self.held.remove(key, number) {
+            self.count -= count;
+            return;
         }
+
+        // The remote may now take the next message that has seemed too large.
+        if let Some(group) = self.unfit.by_key.get(key)
+            && group.guesses.contains(&number)
+            && let Some(next) = group.guesses.range(number + 1..).next()
+        {
+            self.retried_unfit.insert(*next, key.to_owned());
+        }
+        self.count -= self.unfit.remove(key, number).unwrap_or(0);
     }
 
     /// Ends the retry of a message that is rejected again, and of the messages that it holds.
@@ -257,6 +299,10 @@ impl Index {
         self.held.by_key.contains_key(key)
     }
 
+    pub(super) fn reason_to_hold(&self, key: &str) -> Option<String> {
+        Some(self.held.by_key.get(key)?.reason.clone())
+    }
+
     /// Returns the numbers of an order key's first `count` messages of both kinds.
     pub(super) fn first_numbers(&self, key: &str, count: usize) -> Vec<u64> {
         let held = self.held.messages(key).take(count);
@@ -276,6 +322,11 @@ impl Index {
     pub(super) fn is_retried(&self, key: &str, number: u64, offset: Offset) -> bool {
         let is_unfit = self.retried_unfit.contains_key(&number);
         if !is_unfit && !self.retried.contains(key) {
+            return false;
+        }
+
+        let group = self.groups(is_unfit).by_key.get(key);
+        if group.is_some_and(|group| group.remainders.range(..number).next().is_some()) {
             return false;
         }
 
@@ -313,12 +364,55 @@ impl Index {
             for (key, group) in groups.by_key.iter().take(TOPICS_SHOWN_MAX) {
                 let topic = SetAsideTopic {
                     topic: key.clone(),
-                    messages: group.messages.len() as u64,
+                    messages: group.count(),
                     reason: group.reason.clone(),
                 };
                 merge_topic(&mut topics, topic);
             }
         }
         topics
+    }
+}
+
+/// The remainders.
+impl Index {
+    pub(super) fn remainder(&self, key: &str, number: u64) -> Option<&Remainder> {
+        self.held.by_key.get(key)?.remainders.get(&number)
+    }
+
+    /// Returns the remainders of an order key that no stored message follows, the last one first.
+    pub(super) fn last_remainders(&self, key: &str) -> impl Iterator<Item = &Remainder> {
+        let from_last = self.held.messages(key).rev();
+        from_last.map_while(move |stored| self.remainder(key, stored.number))
+    }
+
+    /// Returns the remainders in a partition that are the next to be sent of their retried order keys.
+    pub(super) fn due_remainders(&self, partition: PartitionId) -> Vec<Remainder> {
+        let first_of = |key: &String| self.remainder(key, self.held.messages(key).next()?.number);
+        self.retried
+            .iter()
+            .filter_map(first_of)
+            .filter(|remainder| remainder.next.partition == partition)
+            .cloned()
+            .collect()
+    }
+
+    /// Replaces the entry that has the remainder's number. `offset` is that of its new record, if any.
+    pub(super) fn set_remainder(&mut self, remainder: Remainder, offset: Option<Offset>) {
+        let number = remainder.number;
+        let Some(group) = self.held.by_key.get_mut(&remainder.key) else {
+            return;
+        };
+        let messages = &mut group.messages;
+        let Ok(place) = messages.binary_search_by_key(&number, |message| message.number) else {
+            return;
+        };
+
+        if let Some(offset) = offset {
+            messages[place].offset = offset;
+        }
+        self.count += remainder.count;
+        let former = group.remainders.insert(number, remainder);
+        self.count -= former.map_or(1, |former| former.count);
     }
 }

@@ -16,14 +16,17 @@
 //!
 //! By default, a message that is too large or invalid holds nothing, because no wait would help it.
 //! Only an operator retries such an **unfit** message. The unfit messages have a bound of their own, so
-//! that they take no room from a denied topic, which is never skipped.
+//! that they take no room from a denied topic, which is never skipped. [`parked`] keeps such a topic
+//! within its bound.
 //!
 //! [`inbound`] does the same for the messages that this cluster has rejected.
 
 mod inbound;
 mod inbound_records;
 mod index;
+mod parked;
 mod records;
+mod remainder;
 mod store;
 
 use std::{
@@ -44,6 +47,7 @@ use self::{
     inbound::InboundSetAside,
     index::{Index, OVERHEAD_BYTES, Stored, TOPICS_SHOWN_MAX, merge_topic},
     records::Key,
+    remainder::{Advance, Remainder},
     store::Store,
 };
 pub(crate) use self::{
@@ -64,6 +68,9 @@ use crate::{
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The interval at which a link without `--on-reject` tries its held topics again.
 const RETRY_HELD_EVERY: Duration = Duration::from_secs(60);
+/// Every so many of those retries include the messages that only seem too large, of topics that are not held.
+/// Each such try may cost a connection.
+const RETRY_GUESSES_EVERY: u32 = 60;
 /// The failures in a row after which the link counts as blocked. A new topic takes a moment to open.
 const FAILURES_SHOWN_FROM: u32 = 10;
 /// The largest value, which leaves room for its key in a batch.
@@ -94,6 +101,8 @@ struct Retries {
     in_outbox: usize,
     /// The order key and the number of each message that has ended, and is not deleted yet.
     ended: Vec<(String, u64)>,
+    /// The progress of the remainders whose messages are in the outbox, by number.
+    advances: BTreeMap<u64, Advance>,
 }
 
 /// Deletes the messages of a removed link.
@@ -165,6 +174,22 @@ impl SetAside {
         self.index.lock().bytes(is_unfit) + inbound_bytes
     }
 
+    fn bytes_max(&self) -> usize {
+        self.node.config().link.set_aside_bytes_max
+    }
+
+    /// Whether a message of `bytes` that only seems too large is sure to find room among the unfit ones.
+    pub(crate) fn has_room_for_guess(&self, bytes: usize) -> bool {
+        let needed = self.bytes(true) + self.outbox.parked_unfit_bytes() + bytes;
+        needed <= self.bytes_max() / 2 && bytes <= VALUE_BYTES_MAX / 2
+    }
+
+    /// Whether an inbound message of QoS 0 may be held. Those that the remote would resend keep half of
+    /// the room, since the link blocks without it.
+    pub(crate) fn has_room_for_qos_0(&self, bytes: usize) -> bool {
+        self.bytes(false) + bytes <= self.bytes_max() / 2
+    }
+
     fn key(&self, number: u64) -> Key {
         let link_id = self.link.id;
         Key { link_id, number }
@@ -209,19 +234,25 @@ impl SetAside {
     /// Retries the held topics of both directions.
     pub(crate) fn retry_held(&self) {
         self.inbound.retry_held(None);
-        if self.index.lock().retry_held(None) > 0 {
-            self.outbox.set_aside_work.notify_one();
-        }
+        let mut index = self.index.lock();
+        index.retry_held(None);
+        index.retry_guesses(true);
+        self.outbox.set_aside_work.notify_one();
     }
 
     /// Retries the held topics of both directions every minute, forever, unless `--on-reject` is set.
     pub(crate) async fn retry_held_topics(&self, link: &Running) {
         self.loaded().await;
-        loop {
+        for minute in (1..=RETRY_GUESSES_EVERY).cycle() {
             self.node.env().sleep(RETRY_HELD_EVERY).await;
-            if link.on_reject() == OnReject::Continue {
-                self.retry_held();
+            if link.on_reject() != OnReject::Continue {
+                continue;
             }
+
+            if minute == RETRY_GUESSES_EVERY {
+                self.index.lock().retry_guesses(false);
+            }
+            self.retry_held();
         }
     }
 
@@ -240,15 +271,22 @@ impl SetAside {
         self.store.delete(&guard, &[self.key(0)]).await?;
 
         let found = self.store.read_all(|key, offset, value| {
-            let (record, reason) = records::decode(key.number, value)?;
-            let stored = Stored {
+            let mut stored = Stored {
                 number: key.number,
                 offset,
                 bytes: value.len() + OVERHEAD_BYTES,
-                is_unfit: record.is_unfit,
+                is_unfit: false,
             };
+            if let Some(rest) = Remainder::decode(key.number, value) {
+                let (order_key, reason) = (rest.key.clone(), rest.reason.to_string());
+                let source = rest.next.clone();
+                return Some((order_key, reason, stored, source, Some(Box::new(rest))));
+            }
+
+            let (record, reason) = records::decode(key.number, value)?;
+            stored.is_unfit = record.is_unfit;
             let order_key = record.order_key().into_owned();
-            Some((order_key, reason.to_owned(), stored, record.source))
+            Some((order_key, reason.to_owned(), stored, record.source, None))
         });
         let mut index = Index::default();
         let mut obsolete = Vec::new();
@@ -256,9 +294,12 @@ impl SetAside {
             match message {
                 _ if key.link_id != self.link.id => obsolete.push(key),
                 _ if key.is_inbound() => {}
-                Some((order_key, reason, stored, source)) => {
+                Some((order_key, reason, stored, source, remainder)) => {
                     index.load(&order_key, &reason, stored);
                     index.note_source(&order_key, stored.is_unfit, &source);
+                    if let Some(remainder) = remainder {
+                        index.set_remainder(*remainder, None);
+                    }
                 }
                 None => {
                     self.counters.skip(Skip::Corrupt, 1, &"a set-aside message");
@@ -279,13 +320,14 @@ impl SetAside {
     async fn step(&self, link: &Running) -> Result<Option<Failure>, Failure> {
         let retries = &mut *self.retries.lock().await;
         self.delete_ended(retries).await?;
-        let obstacle = self.store_parked(false).await?;
+        let obstacle = self.store_parked(link, false).await?;
         if obstacle.is_some() {
-            self.store_parked(true).await?;
+            self.store_parked(link, true).await?;
         }
 
         let drained = self.index.lock().drained();
         if !drained.is_empty() {
+            link.feeds.end_postponements();
             let kept = self.outbox.release(drained.clone());
             let retried = &mut self.index.lock().retried;
             retried.retain(|key| !drained.contains(key) || kept.contains(key));
@@ -304,7 +346,14 @@ impl SetAside {
             retries.in_outbox -= usize::from(record.set_aside_as.is_some());
             let key = record.order_key();
             let number = record.set_aside_as.unwrap_or(0);
+            let advance = retries.advances.get_mut(&number);
+            let is_of_remainder = advance.is_some();
+            if let Some(advance) = advance {
+                advance.note(record.source.offset, &retry);
+            }
+
             match retry {
+                Retry::Ended if is_of_remainder => {}
                 Retry::Ended => retries.ended.push((key.into_owned(), number)),
                 Retry::Rejected(reason) => {
                     let mut index = self.index.lock();
@@ -320,6 +369,8 @@ impl SetAside {
                 Retry::Withdrawn => {}
             }
         }
+
+        Box::pin(self.advance_remainders(retries)).await?;
 
         let keys: Vec<_> = retries
             .ended
@@ -340,74 +391,17 @@ impl SetAside {
         Ok(())
     }
 
-    /// Stores the first parked records, or only the unfit ones among them, as far as the bounds allow.
-    /// An unfit record beyond its bound is skipped.
-    async fn store_parked(&self, only_unfit: bool) -> Result<Option<Failure>, Failure> {
-        let bytes_max = self.node.config().link.set_aside_bytes_max;
-        let mut held_bytes = self.bytes(false);
-        let mut unfit_bytes = self.bytes(true);
-        let mut number = self.index.lock().last_number;
-
-        let mut batch = Vec::new();
-        let mut obstacle = None;
-        for (record, cause) in self.outbox.parked(only_unfit) {
-            let value = records::encode(&record, &cause);
-            let bytes = match cause.flaw {
-                Some(_) => &mut unfit_bytes,
-                None => &mut held_bytes,
-            };
-            let needed = *bytes + value.len() + OVERHEAD_BYTES;
-
-            if needed <= bytes_max && value.len() <= VALUE_BYTES_MAX {
-                *bytes = needed;
-                number += 1;
-                batch.push((number, value, record, cause));
-            } else if let Some(flaw) = cause.flaw {
-                self.outbox.skip(record.sequence, flaw);
-            } else {
-                obstacle = Some(no_room(&record, &cause.reason));
-                break;
-            }
-        }
-        if batch.is_empty() {
-            return Ok(obstacle);
-        }
-
-        let values: Vec<_> = batch
-            .iter()
-            .map(|(number, value, ..)| (self.key(*number), Some(value.clone())))
-            .collect();
-        let guard = self.ownership.guard()?;
-        let first = self.store.append(&guard, values.into_iter()).await?;
-
-        let mut index = self.index.lock();
-        for (place, (number, value, record, cause)) in (0..).zip(&batch) {
-            let key = record.order_key();
-            let is_unfit = cause.flaw.is_some();
-            let is_first = index.last_number_of(&key, is_unfit).is_none();
-            if is_first && (is_unfit || !index.retried.contains(&*key)) {
-                self.counters.set_aside(&record.source, &cause.reason);
-            }
-            let stored = Stored {
-                number: *number,
-                offset: first.plus(place),
-                bytes: value.len() + OVERHEAD_BYTES,
-                is_unfit,
-            };
-            index.add(&key, &cause.reason, stored);
-            index.note_source(&key, is_unfit, &record.source);
-        }
-
-        self.outbox.pass_parked(batch.iter().map(|entry| &entry.2));
-        Ok(obstacle)
-    }
-
     /// Puts the next retried messages into the outbox. The read begins at the oldest message, so
     /// each order key is retried in order.
     async fn read_retried(&self, link: &Running, retries: &mut Retries) -> Result<(), Failure> {
         let Some((key, first)) = self.index.lock().first_retried() else {
             return Ok(());
         };
+
+        let remainder = self.index.lock().remainder(&key, first.number).cloned();
+        if let Some(remainder) = remainder {
+            return Box::pin(self.retry_remainders(link, retries, &remainder)).await;
+        }
 
         let mut found = Vec::new();
         let mut visit = |stored: Key, offset: Offset, value: Option<&[u8]>| {
@@ -426,8 +420,11 @@ impl SetAside {
         });
 
         let unfit = found.iter().map(|(_, record)| record);
-        let unfit = unfit.filter(|record| record.is_unfit).collect();
-        let present_values = Box::pin(present_values(link, unfit)).await?;
+        let unfit: Vec<_> = unfit.filter(|record| record.is_unfit).collect();
+        let present_values = match link.selection.view {
+            Some(_) => Box::pin(present_values(link, unfit)).await?,
+            None => self.last_of_their_keys(&unfit),
+        };
 
         let mut values = SiteValues::default();
         for (_, record) in found.iter().filter(|(_, record)| !record.is_unfit) {
@@ -460,6 +457,21 @@ impl SetAside {
         }
         Ok(())
     }
+
+    /// Returns the numbers of the `unfit` Kafka records that no record of their keys has followed, and
+    /// has the outbox watch those keys.
+    fn last_of_their_keys(&self, unfit: &[&Outgoing]) -> BTreeSet<u64> {
+        let keys = unfit.iter().map(|record| record.order_key().into_owned());
+        let keys = self.outbox.unreplaced(keys.collect());
+
+        let index = self.index.lock();
+        let numbers = keys
+            .iter()
+            .filter_map(|key| index.last_number_of(key, true))
+            .collect();
+        self.outbox.watch(keys);
+        numbers
+    }
 }
 
 /// The requests of operators.
@@ -489,18 +501,32 @@ impl SetAside {
         self.delete_ended(retries).await?;
 
         let numbers = self.index.lock().first_numbers(key, count);
-        if !numbers.is_empty() {
-            let name = format!("the set-aside messages of {key}");
-            self.counters
-                .skip(Skip::Operator, numbers.len() as u64, &name);
-            self.index.lock().retried.insert(key.to_owned());
+        let mut skipped = 0;
+        for number in numbers {
+            let wanted = count as u64 - skipped;
+            let remainder = self.index.lock().remainder(key, number).cloned();
+            match remainder {
+                _ if wanted == 0 => break,
+                Some(mut remainder) if remainder.count > wanted => {
+                    remainder.skip(wanted);
+                    self.store_remainders(vec![remainder]).await?;
+                    skipped += wanted;
+                }
+                _ => {
+                    retries.ended.push((key.to_owned(), number));
+                    skipped += remainder.map_or(1, |remainder| remainder.count);
+                }
+            }
         }
 
-        let ended = numbers.iter().map(|number| (key.to_owned(), *number));
-        retries.ended.extend(ended);
+        if skipped > 0 {
+            let name = format!("the set-aside messages of {key}");
+            self.counters.skip(Skip::Operator, skipped, &name);
+            self.index.lock().retried.insert(key.to_owned());
+        }
         self.outbox.set_aside_work.notify_one();
         self.delete_ended(retries).await?;
-        Ok(numbers.len())
+        Ok(skipped as usize)
     }
 }
 

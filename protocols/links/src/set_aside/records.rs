@@ -7,7 +7,8 @@
 //!        1, and a Kafka record: key, the size of its content, the encoded record
 //! ```
 //!
-//! From feature level 9, the value of an unfit message has the format 3, and the same fields.
+//! From feature level 9, the value of an unfit message has the format 3, and the same fields. A
+//! [remainder](super::remainder) has the format 5.
 //!
 //! Each link numbers messages in order, from 1. The tombstone with the number 0 marks the start of
 //! a run. Inbound messages are numbered from 2^63, and have [other values](super::inbound_records).
@@ -106,6 +107,7 @@ pub(super) fn decode(number: u64, value: &[u8]) -> Option<(Outgoing, &str)> {
         1 => Body::Record(Record {
             key: reader.optional(owned)?,
             age_ms: 0,
+            is_outdated: false,
             content_bytes: usize::try_from(reader.varint()?).ok()?,
             encoded: EncodedRecord::from_bytes(owned(&mut reader)?)?,
         }),
@@ -119,6 +121,7 @@ pub(super) fn decode(number: u64, value: &[u8]) -> Option<(Outgoing, &str)> {
         body,
         set_aside_as: Some(number),
         is_unfit,
+        is_from_log: false,
     };
     Some((record, reason))
 }

@@ -6,6 +6,7 @@ use kafka_protocol::{
         self as m,
         api_versions_response::ApiVersion,
         create_topics_response::CreatableTopicResult,
+        describe_configs_response::{DescribeConfigsResourceResult, DescribeConfigsResult},
         fetch_response::{AbortedTransaction, FetchableTopicResponse, PartitionData},
         list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse},
         metadata_response::{
@@ -79,6 +80,8 @@ fn seeds() -> Vec<Vec<u8>> {
         vec![ApiVersion::default()],
         vec![CreatableTopicResult::default()],
     );
+    let configs = vec![DescribeConfigsResourceResult::default()];
+    let described = vec![DescribeConfigsResult::default().with_configs(configs)];
     let challenge = Bytes::from_static(b"r=nonce1,s=c2FsdA==,i=4096");
     let mut seeds = vec![
         seed(
@@ -105,6 +108,11 @@ fn seeds() -> Vec<Vec<u8>> {
             &m::CreateTopicsResponse::default().with_topics(created),
         ),
         seed(22, 1, &m::InitProducerIdResponse::default()),
+        seed(
+            32,
+            2,
+            &m::DescribeConfigsResponse::default().with_results(described),
+        ),
         seed(
             36,
             1,

@@ -164,6 +164,9 @@ impl<'a> Copier<'a> {
         if self.local.is_full(&encoded) {
             self.flush().await?;
         }
+        self.link
+            .outbox
+            .note_replacement(self.local.name(), record.key);
         self.local.push(self.partition, record, encoded);
         Ok(())
     }
@@ -192,8 +195,9 @@ impl<'a> Copier<'a> {
         let mut batch = BatchBuilder::with_capacity(BatchOptions::default(), 0);
         let encoded = EncodedRecord::new(record.key, record.value, record.headers.iter());
         batch.push(0, record.timestamp, &encoded);
+        let order_key = record_order_key(self.local.name(), record.key).into_owned();
         let inbound = Inbound {
-            order_key: record_order_key(self.local.name(), record.key).into_owned(),
+            order_key: order_key.clone(),
             body: InboundBody::Record(InboundRecord {
                 local_topic: self.local.name().to_owned(),
                 remote_partition: self.partition,
@@ -204,7 +208,12 @@ impl<'a> Copier<'a> {
         };
 
         match self.set_aside.push(self.link, inbound, why) {
-            Ok(()) => Ok(()),
+            Ok(()) => {
+                if is_unfit {
+                    self.link.outbox.note_unreplaced(order_key);
+                }
+                Ok(())
+            }
             Err(_) if is_unfit => {
                 let name = self.record_name(record.offset.0);
                 self.link.skipped(Skip::Invalid, 1, &name);

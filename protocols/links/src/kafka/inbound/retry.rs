@@ -7,7 +7,10 @@ use mainstem_record::records;
 
 use crate::{
     failure::Failure,
-    kafka::local::{LocalTopic, Unfit},
+    kafka::{
+        compaction::WOULD_REPLACE,
+        local::{LocalTopic, Unfit},
+    },
     metrics::Skip,
     running::Running,
     set_aside::{InboundBody, RejectedAgain, StoredAgain},
@@ -74,6 +77,9 @@ async fn push<'a>(
         Err(Unfit::Interrupted) => return Err(Failure::retry("the node is stopping")),
     };
     if inbound.is_resent {
+        if topic.is_compacted {
+            return Ok(Some(WOULD_REPLACE.to_owned()));
+        }
         encoded = encoded.with_header(RESENT_HEADER.as_bytes(), RESENT_VALUE.as_bytes());
     }
 
@@ -83,6 +89,7 @@ async fn push<'a>(
             .await
             .map_err(|failure| Failure::retry(failure.reason))?;
     }
+    link.outbox.note_replacement(topic.name(), record.key);
     topic.push(inbound.remote_partition, &record, encoded);
     Ok(None)
 }

@@ -57,6 +57,7 @@ fn message(sequence: u64, topic: String, ms: u64) -> Arc<Outgoing> {
         timestamp_ms: ms as i64,
         body: Body::Message(Arc::new(message)),
         set_aside_as: None,
+        is_from_log: true,
         is_unfit: false,
     })
 }
