@@ -374,7 +374,9 @@ def interrupt_resending(remote, begin, interrupt):
     begin()
     until(lambda: "49" in resent(remote), "half is resent", LIMIT_S)
     interrupt()
-    remote.answer = lambda _: ACCEPT
+    # A change within a connection would accept messages behind discarded ones.
+    logins, discarding = remote.logins, remote.answer
+    remote.answer = lambda message: ACCEPT if remote.logins > logins else discarding(message)
     remote.cut()
 
     until(lambda: "99" in resent(remote), "all is resent", LIMIT_S)
