@@ -356,9 +356,8 @@ impl Feeds {
         let state = &mut *self.state.lock();
         let keys = outbox.take_back(first)?;
         let Some(feed) = state.feeds.get_mut(&id) else {
-            let (topic, count) = (&first.source.topic, keys.len() as u64);
-            self.counters
-                .lost_with(TopicText::plain("topic ").then_topic(topic), count);
+            let topic = TopicText::plain("topic ").then_topic(&first.source.topic);
+            self.counters.lost_with(topic, keys.len() as u64);
             return Some(keys);
         };
 
@@ -608,13 +607,15 @@ impl Feeds {
             _ => None,
         };
 
-        if repeats_deletions
-            && let Some((items, _)) = &mut decoded
-            && Box::pin(restores::mark_outdated_deletions(link, items, resent_end))
-                .await
-                .is_none()
-        {
-            decoded = None;
+        if repeats_deletions && let Some((items, _)) = &mut decoded {
+            let resent = items.iter_mut().filter_map(|item| match item {
+                Item::Record(source, _, body) if source.offset < resent_end => Some(body),
+                _ => None,
+            });
+            let marked = restores::mark_outdated_deletions(link, resent.collect());
+            if Box::pin(marked).await.is_err() {
+                decoded = None;
+            }
         }
 
         let mut values = SiteValues::default();

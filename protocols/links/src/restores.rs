@@ -26,7 +26,7 @@ use crate::{
     LinkSpec,
     checkpoint::{Checkpoint, read_offsets, write_offsets},
     failure::{Failure, plain},
-    outbox::{Body, Item},
+    outbox::Body,
     refill::address_hash,
     running::Running,
 };
@@ -155,37 +155,37 @@ pub(crate) async fn meet(
     Ok(())
 }
 
-/// Marks each deletion below `resent_end` as resent if its topic has a retained message again. Returns
-/// `None` if the retained messages are not known now.
+/// Takes resent `records` whose deletions are not marked yet, and marks those of topics that have a
+/// retained message again.
 pub(crate) async fn mark_outdated_deletions(
     link: &Running,
-    items: &mut [Item],
-    resent_end: Offset,
-) -> Option<()> {
-    let view = link.selection.view.as_ref()?;
+    records: Vec<&mut Body>,
+) -> Result<(), Failure> {
+    let unknown = || Failure::retry("the retained messages are not known yet");
+    let view = link.selection.view.as_ref().ok_or_else(unknown)?;
     let mut knows_retained = false;
-    for item in items {
-        let Item::Record(source, _, body) = item else {
-            continue;
-        };
+    for body in records {
         let Body::Message(message) = &*body else {
             continue;
         };
-        if source.offset >= resent_end || !message.retain {
+        if !message.retain {
             continue;
         }
 
         if !knows_retained {
             let partitions = link.feeds.ends().into_keys().collect();
-            view.knows_retained(partitions).await.then_some(())?;
+            if !view.knows_retained(partitions).await {
+                return Err(unknown());
+            }
             knows_retained = true;
         }
-        let latest = view.latest_retained(&message.topic).await.ok()?;
+        let latest = view.latest_retained(&message.topic).await;
+        let latest = latest.map_err(|_| unknown())?;
         if latest.is_some_and(|(value, _)| !value.message.payload.is_empty()) {
             body.mark_resent();
         }
     }
-    Some(())
+    Ok(())
 }
 
 // === impl RemoteRestores ===

@@ -614,6 +614,11 @@ impl Running {
         skipped.await.is_ok()
     }
 
+    /// Makes the next attempt follow at once, because the cause of a close is out of the way.
+    pub(crate) fn end_back_off(&self) {
+        self.retry.notify_one();
+    }
+
     /// Records that `--in` is denied or blocked, while `--out` goes on. `None` clears the denial.
     pub(crate) fn note_denial(&self, denial: Option<Failure>) {
         let mut condition = self.condition.lock();

@@ -100,6 +100,30 @@ def test_a_large_message_that_a_remote_of_mqtt_3_may_have_denied_is_never_skippe
     node.stop()
 
 
+def test_at_a_remote_of_mqtt_3_neither_a_denied_topic_nor_a_picture_holds_what_is_allowed_again(broker, cli):
+    denied, picture = {"again/a", "again/b"}, "p" * 20_000
+
+    def answer(message):
+        return CLOSE if message.topic in denied or message.payload == picture else ACCEPT
+
+    with ScriptedRemote(answer) as remote:
+        cli.run("link", "add", "again", "--url", remote.url, "--out", "again/#", "--protocol", "3.1.1", "--no-check")
+        for topic in sorted(denied):
+            publish_all(broker, topic, ["first"])
+        wait_set_aside(broker, "again", {"again/a": 1, "again/b": 1})
+        publish_all(broker, "again/b", [picture, picture, "behind"])
+        wait_set_aside(broker, "again", {"again/a": 1, "again/b": 4})
+
+        def has_passed():
+            cli.run("link", "retry", "again")
+            return "behind" in remote.payloads("again/b")
+
+        denied.remove("again/b")
+        until(has_passed, "the message behind the pictures", 60, every_s=2)
+        wait_set_aside(broker, "again", {"again/a": 1, "again/b": 2})
+        assert remote.last_arrivals() == {"again/b": ["first", "behind"]}
+
+
 def test_a_close_below_the_known_limit_of_a_remote_is_a_denial(broker, cli):
     large = "x" * 20_000
     with ScriptedRemote(lambda message: CLOSE if message.payload == large else ACCEPT) as remote:

@@ -131,6 +131,24 @@ def test_messages_that_the_log_has_lost_are_counted(node, command):
         assert link.show()["skipped"] == {"retention": 100 - len(arrived)}
 
 
+def test_a_loss_is_counted_while_the_topic_is_denied_and_skip_takes_no_later_message(node):
+    old, new = "o" * 15_000, "n" * 15_000
+    with ScriptedRemote(denying("lost/a", "lost/b")) as remote, out(node, remote, "lost") as link:
+        publish_all(node, "lost/a", ["1", old, old])
+        publish_all(node, "lost/b", [old])
+        wait_set_aside(node, "lost", {"lost/a": 3, "lost/b": 1})
+        CommandLine(node).run("topic", "trim", "lost", "--before", "latest", "--yes")
+        publish_all(node, "lost/b", [new])
+        wait_set_aside(node, "lost", {"lost/a": 3, "lost/b": 2})
+
+        remote.answer = denying("lost/a")
+        link.run("skip", "--topic", "lost/b")
+        link.run("retry")
+        wait_set_aside(node, "lost", {"lost/a": 1})
+        assert remote.payloads("lost/b") == [new]
+        assert link.show()["skipped"] == {"operator": 1, "retention": 2}
+
+
 def test_messages_wait_while_the_link_does_not_select_them(node):
     with ScriptedRemote(denying("other/a")) as remote, out(node, remote, "other") as link:
         publish_all(node, "other/a", ["x" * 15_000])
@@ -140,10 +158,15 @@ def test_messages_wait_while_the_link_does_not_select_them(node):
         link.run("alter", "--out", "other/b", "--no-check")
         link.run("retry")
         link.wait("the reason", lambda shown: "no longer matches" in str(shown.get("set_aside_topics")))
+        publish_all(node, "other/a", ["never selected"])
+        wait_drained(node, "other")
+
         link.run("alter", "--out", "other/#", "--no-check")
+        publish_all(node, "other/a", ["selected"])
+        wait_set_aside(node, "other", {"other/a": 2})
         link.run("retry")
         wait_set_aside(node, "other", {})
-        assert remote.payloads("other/a") == ["x" * 15_000]
+        assert remote.payloads("other/a") == ["x" * 15_000, "selected"]
 
 
 def test_a_denied_kafka_topic_with_many_keys_holds_up_no_other(node, secured):

@@ -32,9 +32,12 @@ impl Order {
                 .running(&self.name, self.id, self.revision)
                 .await?;
             Some(match &self.action {
-                Action::Retry(topic) => Ok(link.set_aside.retry(topic.as_deref()).await),
-                Action::SkipFirst(topic) => link.set_aside.discard(topic, 1).await,
-                Action::SkipAll(topic) => link.set_aside.discard(topic, usize::MAX).await,
+                Action::Retry(topic) => {
+                    link.feeds.end_postponements();
+                    Ok(link.set_aside.retry(topic.as_deref()).await)
+                }
+                Action::SkipFirst(topic) => link.set_aside.discard(&link, topic, false).await,
+                Action::SkipAll(topic) => link.set_aside.discard(&link, topic, true).await,
             })
         };
         let env = supervisor.node.env();

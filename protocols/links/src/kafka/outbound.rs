@@ -336,7 +336,8 @@ impl<'a> Producer<'a> {
             }
         }
 
-        let (link, address) = (self.link, &session.cluster.control.address);
+        let link = self.link;
+        let address = &session.cluster.control.address;
         for (place, sequences) in outdated {
             let topic = &self.names[place];
             if let Some(reason) = compaction::obstacle(&link.remote, address, topic).await {

@@ -214,9 +214,7 @@ impl<'a> Outbound<'a> {
                 continue;
             }
 
-            if record.set_aside_as.is_none()
-                && let Some(verdict) = self.closes.oversized.verdict_on(&record, now)
-            {
+            if let Some(verdict) = self.closes.oversized.verdict_before_sending(&record, now) {
                 let how = "has closed the connection at a message of this topic that was no larger";
                 self.set_aside_large(&record, verdict, how);
                 continue;
@@ -551,20 +549,11 @@ impl<'a> Outbound<'a> {
             return failure;
         }
 
-        // A topic that is tried every minute must not cost several connections each time.
         let how = format!("does not take it: {}", failure.reason);
-        let mut retried: Vec<_> = self
-            .in_flight()
-            .filter(|record| record.set_aside_as.is_some())
-            .collect();
-        // An unfit message is the likelier cause, and must not keep the others from their try.
-        if retried.iter().any(|record| record.is_unfit) {
-            retried.retain(|record| record.is_unfit);
-        }
-        if !retried.is_empty() && self.link.on_reject() == OnReject::Continue {
-            for record in retried {
-                self.set_aside(&record, reason.and_then(flaw_of), &how);
-            }
+        let has_retried = self.in_flight().any(|record| record.set_aside_as.is_some());
+        if has_retried && self.link.on_reject() == OnReject::Continue {
+            self.closed_at_retry(reason, &how);
+            self.link.end_back_off();
             return failure;
         }
 
@@ -600,22 +589,65 @@ impl<'a> Outbound<'a> {
             return failure;
         }
 
-        let may_be_too_large = reason.is_none()
-            && self.link.remote.spec.max_packet_size.is_none()
-            && first.body.content_bytes() > COMMON_BYTES_MAX;
-        let verdict = match flaw {
-            Some(Skip::TooLarge) => Some(Verdict::TooLarge),
-            _ => may_be_too_large.then_some(Verdict::Unexplained),
-        };
-        match verdict {
-            Some(verdict) if self.link.on_reject() == OnReject::Continue => {
-                let now = self.now();
-                self.closes.oversized.note_close(&first, verdict, now);
-                self.set_aside_large(&first, verdict, &how);
-            }
-            _ => self.set_aside(&first, flaw, &how),
+        if self.link.on_reject() == OnReject::Continue {
+            self.set_aside_at_close(&first, reason, &how);
+            self.link.end_back_off();
+        } else {
+            self.set_aside(&first, flaw, &how);
         }
         failure
+    }
+
+    /// Handles a close while retried messages are in flight. A topic that is tried every minute must not
+    /// cost a search each time.
+    fn closed_at_retry(&mut self, reason: Option<ReasonCode>, how: &str) {
+        let mut retried: Vec<_> = self.in_flight().collect();
+        let last = retried.iter().map(|record| record.sequence).max();
+        let is_alone = retried.len() == 1;
+        retried.retain(|record| record.set_aside_as.is_some());
+
+        // An unfit message is the likelier cause, and must not keep the others from their try.
+        if retried.iter().any(|record| record.is_unfit) {
+            for record in retried.iter().filter(|record| record.is_unfit) {
+                self.set_aside(record, reason.and_then(flaw_of), how);
+            }
+            return;
+        }
+
+        // A message that is too large must be found, or it would hold its topic for good.
+        let is_suspect = |record: &Arc<Outgoing>| self.verdict(record, reason).is_some();
+        if !is_alone && (retried.iter().any(is_suspect) || reason.and_then(flaw_of).is_some()) {
+            self.closes.single_until = last.map_or(0, |last| last + 1);
+            return;
+        }
+
+        for record in &retried {
+            self.set_aside_at_close(record, reason, how);
+        }
+        self.link.set_aside.note_close();
+    }
+
+    /// Returns `None` unless a close with this `reason` may mean that a message is too large.
+    fn verdict(&self, record: &Outgoing, reason: Option<ReasonCode>) -> Option<Verdict> {
+        if reason == Some(ReasonCode::PACKET_TOO_LARGE) {
+            return Some(Verdict::TooLarge);
+        }
+
+        let may_be_too_large = reason.is_none()
+            && self.link.remote.spec.max_packet_size.is_none()
+            && record.body.content_bytes() > COMMON_BYTES_MAX;
+        may_be_too_large.then_some(Verdict::Unexplained)
+    }
+
+    /// Sets aside a message at which the remote has closed the connection.
+    fn set_aside_at_close(&mut self, record: &Outgoing, reason: Option<ReasonCode>, how: &str) {
+        let Some(verdict) = self.verdict(record, reason) else {
+            return self.set_aside(record, reason.and_then(flaw_of), how);
+        };
+
+        let now = self.now();
+        self.closes.oversized.note_close(record, verdict, now);
+        self.set_aside_large(record, verdict, how);
     }
 }
 

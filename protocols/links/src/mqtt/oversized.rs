@@ -9,14 +9,16 @@ use crate::outbox::Outgoing;
 
 /// The time after which a size is tried again, since the remote's limit may have been raised.
 const KEPT_FOR: Duration = Duration::from_secs(3600);
+/// The time for which a size also applies to retried messages, which is about that of one retry.
+const RETRY_TIME: Duration = Duration::from_secs(30);
 /// The most topics that have a size.
 const TOPICS_MAX: usize = 1024;
 
-/// What the remote has said about a close at a large message.
+/// The remote's explanation of a close at a large message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     TooLarge,
-    /// Nothing, so the message may also be denied.
+    /// There is none, so the message may also be denied.
     Unexplained,
 }
 
@@ -42,8 +44,21 @@ impl Oversized {
         }
     }
 
+    /// Returns the verdict that spares a message its try. An unfit message has been retried on purpose.
+    pub(super) fn verdict_before_sending(
+        &self,
+        record: &Outgoing,
+        now: Duration,
+    ) -> Option<Verdict> {
+        match record.set_aside_as {
+            None => self.verdict_on(record, now),
+            Some(_) if record.is_unfit => None,
+            Some(_) => self.verdict_on(record, now + KEPT_FOR - RETRY_TIME),
+        }
+    }
+
     /// Returns the verdict on a message of the same topic that was no larger, if there is one.
-    pub(super) fn verdict_on(&self, record: &Outgoing, now: Duration) -> Option<Verdict> {
+    fn verdict_on(&self, record: &Outgoing, now: Duration) -> Option<Verdict> {
         let (bytes, until, verdict) = self.0.get(&*record.order_key())?;
         (now < *until && record.body.content_bytes() >= *bytes).then_some(*verdict)
     }

@@ -123,8 +123,9 @@ impl Body {
                 *message = Arc::new(resent);
             }
             Self::Record(record) => {
-                let (name, value) = (RESENT_HEADER.as_bytes(), RESENT_VALUE.as_bytes());
-                record.encoded = record.encoded.with_header(name, value);
+                let encoded = &record.encoded;
+                record.encoded =
+                    encoded.with_header(RESENT_HEADER.as_bytes(), RESENT_VALUE.as_bytes());
                 record.is_outdated = record.key.is_some();
             }
         }

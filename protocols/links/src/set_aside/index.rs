@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use mainstem_admin_types::links::SetAsideTopic;
 use mainstem_record::{Offset, PartitionId};
 
-use super::remainder::Remainder;
+use super::{remainder::Remainder, turns::Turns};
 use crate::{
     outbox::{FOLLOWS_REJECTED, SEEMS_TOO_LARGE, Source},
     refill::NO_OFFSET,
@@ -36,6 +36,8 @@ struct Group {
     messages: VecDeque<Stored>,
     /// The reason of the last rejection.
     reason: String,
+    /// The value of [`Index::rejections`] at that rejection.
+    rejection: u64,
     /// The lowest source in each partition, of all messages that the group has had.
     sources: BTreeMap<PartitionId, Offset>,
     /// The remainders among `messages`, by number.
@@ -60,6 +62,12 @@ pub(super) struct Index {
     pub(super) retried: BTreeSet<String>,
     /// The order key of each unfit message that a retry is sending, by the message's number.
     retried_unfit: BTreeMap<u64, String>,
+    /// `None` unless the remote has rejected a retried message by closing the connection.
+    pub(super) turns: Option<Turns>,
+    /// The number of retried messages that were rejected again.
+    rejections: u64,
+    /// The size of all remainders, which counts against a bound of its own.
+    pub(super) remainder_bytes: usize,
     /// The number of messages, including those that remainders stand for.
     pub(super) count: u64,
     /// The highest number that a message has had.
@@ -151,6 +159,7 @@ impl Index {
             .or_insert_with(|| Group {
                 messages: VecDeque::new(),
                 reason: reason.to_owned(),
+                rejection: 0,
                 sources: BTreeMap::new(),
                 remainders: BTreeMap::new(),
                 guesses: BTreeSet::new(),
@@ -213,20 +222,48 @@ impl Index {
     /// Like [`Index::retry`], without the unfit messages.
     pub(super) fn retry_held(&mut self, key: Option<&str>) -> usize {
         let mut count = 0;
+        let mut keys = Vec::new();
         for (key, group) in self.held.select(key) {
             count += group.count() as usize;
-            self.retried.insert(key.clone());
+            keys.push((group.rejection, key.clone()));
+        }
+
+        match &mut self.turns {
+            Some(turns) if key.is_none() => turns.begin(keys),
+            _ => keys.into_iter().for_each(|(_, key)| self.retry_key(key)),
         }
         count
     }
 
-    /// Begins the retry of the first message that only seems too large, of each order key or only of
-    /// the held ones.
-    pub(super) fn retry_guesses(&mut self, only_held: bool) {
+    /// Begins the next turn of a retry, if the last one has ended.
+    pub(super) fn take_turn(&mut self) {
+        while self.retried.is_empty()
+            && let Some(turns) = &mut self.turns
+        {
+            let keys = turns.next();
+            if keys.is_empty() {
+                return;
+            }
+            for key in keys {
+                if self.holds(&key) {
+                    self.retry_key(key);
+                }
+            }
+        }
+    }
+
+    fn retry_key(&mut self, key: String) {
+        let unfit = self.unfit.by_key.get(&key);
+        if let Some(first) = unfit.and_then(|group| group.guesses.first()) {
+            self.retried_unfit.insert(*first, key.clone());
+        }
+        self.retried.insert(key);
+    }
+
+    /// Begins the retry of each order key's first message that only seems too large.
+    pub(super) fn retry_guesses(&mut self) {
         for (key, group) in &self.unfit.by_key {
-            if let Some(first) = group.guesses.first()
-                && (!only_held || self.held.by_key.contains_key(key))
-            {
+            if let Some(first) = group.guesses.first() {
                 self.retried_unfit.insert(*first, key.clone());
             }
         }
@@ -247,6 +284,7 @@ impl Index {
 
     pub(super) fn remove(&mut self, key: &str, number: u64) {
         self.retried_unfit.remove(&number);
+        self.remainder_bytes -= self.remainder(key, number).map_or(0, Remainder::bytes);
         if let Some(count) = self.held.remove(key, number) {
             self.count -= count;
             return;
@@ -264,12 +302,15 @@ impl Index {
 
     /// Ends the retry of a message that is rejected again, and of the messages that it holds.
     pub(super) fn reject(&mut self, key: &str, number: u64, reason: &str) {
+        self.rejections += 1;
+        let rejection = self.rejections;
         let is_unfit = self.unfit.find(key, number).is_some();
         let Some(group) = self.groups_mut(is_unfit).by_key.get_mut(key) else {
             return;
         };
 
         reason.clone_into(&mut group.reason);
+        group.rejection = rejection;
         if is_unfit {
             self.retried_unfit.remove(&number);
         } else {
@@ -380,6 +421,11 @@ impl Index {
         self.held.by_key.get(key)?.remainders.get(&number)
     }
 
+    pub(super) fn remainders(&self) -> impl Iterator<Item = &Remainder> {
+        let groups = self.held.by_key.values();
+        groups.flat_map(|group| group.remainders.values())
+    }
+
     /// Returns the remainders of an order key that no stored message follows, the last one first.
     pub(super) fn last_remainders(&self, key: &str) -> impl Iterator<Item = &Remainder> {
         let from_last = self.held.messages(key).rev();
@@ -411,8 +457,12 @@ impl Index {
         if let Some(offset) = offset {
             messages[place].offset = offset;
         }
+        self.held.bytes -= std::mem::take(&mut messages[place].bytes);
+
         self.count += remainder.count;
+        self.remainder_bytes += remainder.bytes();
         let former = group.remainders.insert(number, remainder);
+        self.remainder_bytes -= former.as_ref().map_or(0, Remainder::bytes);
         self.count -= former.map_or(1, |former| former.count);
     }
 }

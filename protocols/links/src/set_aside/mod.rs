@@ -28,10 +28,14 @@ mod parked;
 mod records;
 mod remainder;
 mod store;
+mod turns;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -49,6 +53,7 @@ use self::{
     records::Key,
     remainder::{Advance, Remainder},
     store::Store,
+    turns::Turns,
 };
 pub(crate) use self::{
     inbound::{InboundWriter, NotSetAside, RejectedAgain, StoredAgain},
@@ -90,6 +95,8 @@ pub(crate) struct SetAside {
     retries: tokio::sync::Mutex<Retries>,
     /// The reason for which a parked record cannot be set aside.
     obstacle: Mutex<Option<Failure>>,
+    /// Whether the next step compares the remainders with the starts of their logs.
+    seeks_losses: AtomicBool,
     /// Cancelled once the index is loaded.
     loaded: CancellationToken,
 }
@@ -141,6 +148,7 @@ impl SetAside {
             index: Mutex::default(),
             retries: tokio::sync::Mutex::default(),
             obstacle: Mutex::default(),
+            seeks_losses: AtomicBool::new(true),
             loaded: CancellationToken::new(),
         }
     }
@@ -234,10 +242,15 @@ impl SetAside {
     /// Retries the held topics of both directions.
     pub(crate) fn retry_held(&self) {
         self.inbound.retry_held(None);
-        let mut index = self.index.lock();
-        index.retry_held(None);
-        index.retry_guesses(true);
+        self.index.lock().retry_held(None);
+        self.seeks_losses.store(true, Ordering::Relaxed);
         self.outbox.set_aside_work.notify_one();
+    }
+
+    /// Notes that the remote has closed the connection at a retried message. That ends the present retry,
+    /// and the next ones take [turns].
+    pub(crate) fn note_close(&self) {
+        self.index.lock().turns = Some(Turns::default());
     }
 
     /// Retries the held topics of both directions every minute, forever, unless `--on-reject` is set.
@@ -250,7 +263,7 @@ impl SetAside {
             }
 
             if minute == RETRY_GUESSES_EVERY {
-                self.index.lock().retry_guesses(false);
+                self.index.lock().retry_guesses();
             }
             self.retry_held();
         }
@@ -278,7 +291,8 @@ impl SetAside {
                 is_unfit: false,
             };
             if let Some(rest) = Remainder::decode(key.number, value) {
-                let (order_key, reason) = (rest.key.clone(), rest.reason.to_string());
+                let order_key = rest.key.clone();
+                let reason = rest.reason.to_string();
                 let source = rest.next.clone();
                 return Some((order_key, reason, stored, source, Some(Box::new(rest))));
             }
@@ -320,6 +334,11 @@ impl SetAside {
     async fn step(&self, link: &Running) -> Result<Option<Failure>, Failure> {
         let retries = &mut *self.retries.lock().await;
         self.delete_ended(retries).await?;
+        if self.seeks_losses.swap(false, Ordering::Relaxed) {
+            Box::pin(self.count_losses(retries)).await?;
+            self.delete_ended(retries).await?;
+        }
+
         let obstacle = self.store_parked(link, false).await?;
         if obstacle.is_some() {
             self.store_parked(link, true).await?;
@@ -333,6 +352,7 @@ impl SetAside {
             retried.retain(|key| !drained.contains(key) || kept.contains(key));
         }
         if retries.in_outbox == 0 {
+            self.index.lock().take_turn();
             self.read_retried(link, retries).await?;
         }
         if retries.in_outbox == 0 {
@@ -482,20 +502,32 @@ impl SetAside {
         self.loaded().await;
         let _retries = self.retries.lock().await;
         let count = self.index.lock().retry(key);
+        self.seeks_losses.store(true, Ordering::Relaxed);
         self.outbox.set_aside_work.notify_one();
         count + self.inbound.retry(key)
     }
 
-    /// Deletes the first `count` messages of an order key, and retries the others. Returns the
-    /// number of deleted messages. On a two-way topic, the outbound messages come first.
-    pub(crate) async fn discard(&self, key: &str, count: usize) -> Result<usize, Failure> {
+    /// Deletes the first message of an order key or `all`, and retries the others. Returns the number of
+    /// deleted messages. On a two-way topic, the outbound messages come first.
+    pub(crate) async fn discard(
+        &self,
+        link: &Running,
+        key: &str,
+        all: bool,
+    ) -> Result<usize, Failure> {
         self.loaded().await;
-        let outbound = self.discard_outbound(key, count).await?;
+        let count = if all { usize::MAX } else { 1 };
+        let outbound = self.discard_outbound(link, key, count).await?;
         let inbound = Box::pin(self.inbound.discard(key, count - outbound)).await?;
         Ok(outbound + inbound)
     }
 
-    async fn discard_outbound(&self, key: &str, count: usize) -> Result<usize, Failure> {
+    async fn discard_outbound(
+        &self,
+        link: &Running,
+        key: &str,
+        count: usize,
+    ) -> Result<usize, Failure> {
         let retries = &mut *self.retries.lock().await;
         self.outbox.withdraw(key);
         self.delete_ended(retries).await?;
@@ -503,14 +535,11 @@ impl SetAside {
         let numbers = self.index.lock().first_numbers(key, count);
         let mut skipped = 0;
         for number in numbers {
-            let wanted = count as u64 - skipped;
             let remainder = self.index.lock().remainder(key, number).cloned();
             match remainder {
-                _ if wanted == 0 => break,
-                Some(mut remainder) if remainder.count > wanted => {
-                    remainder.skip(wanted);
-                    self.store_remainders(vec![remainder]).await?;
-                    skipped += wanted;
+                Some(remainder) if count == 1 => {
+                    Box::pin(self.skip_first_in_log(link, retries, remainder)).await?;
+                    skipped += 1;
                 }
                 _ => {
                     retries.ended.push((key.to_owned(), number));

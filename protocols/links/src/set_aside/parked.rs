@@ -20,7 +20,7 @@ use crate::{
     spec::OnReject,
 };
 
-/// What becomes of the first parked records.
+/// The fate of the first parked records.
 #[derive(Default)]
 struct Plan {
     /// The records to be stored, each with its value.

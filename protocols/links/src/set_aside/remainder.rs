@@ -8,7 +8,8 @@
 //!
 //! ```text
 //! value  format 5, the reason, the MQTT topic; the Kafka topic, the partition and the first offset;
-//!        the end; the end of the resent records; the number of messages; the number of skipped ones
+//!        the end; the link's revision; the end of the resent records, and whether a restore is their
+//!        cause; the number of messages; whether the first one is counted as lost
 //! ```
 
 use std::{
@@ -31,6 +32,7 @@ use crate::{
     metrics::Skip,
     mqtt::SiteValues,
     outbox::{Body, Cause, Item, NO_LONGER_SELECTED, Outgoing, Retry, Source},
+    restores,
     running::Running,
     scan::Scan,
 };
@@ -48,12 +50,16 @@ pub(super) struct Remainder {
     pub(super) next: Source,
     /// The offset after the last message.
     end: Offset,
+    /// The revision of the link. A change of `--out` may leave out messages, which no range must cover.
+    revision: u64,
     /// The messages below this offset belong to a rewind.
     resent_end: Offset,
-    /// The number of messages that are still to be sent.
+    /// Whether that rewind follows a restore of the remote.
+    repeats_deletions: bool,
+    /// The number of messages that are neither sent nor counted as skipped; at least 1.
     pub(super) count: u64,
-    /// The number of messages ahead of these that an operator has skipped.
-    skipped: u64,
+    /// Whether the log has lost the message at `next`, and that one is counted.
+    has_loss: bool,
 }
 
 /// The progress that one read of the log brings a remainder.
@@ -65,8 +71,6 @@ pub(super) struct Advance {
     open: usize,
     /// The offsets of the messages that were acknowledged, skipped or set aside as unfit.
     ended: Vec<Offset>,
-    /// The number of messages that the read has left out for [`Remainder::skipped`].
-    skipped: u64,
 }
 
 // === impl Remainder ===
@@ -77,8 +81,9 @@ impl Remainder {
         writer.text(&self.reason).text(&self.key);
         writer.text(&self.next.topic).partition(self.next.partition);
         writer.offset(self.next.offset).offset(self.end);
-        writer.offset(self.resent_end);
-        writer.u64(self.count).u64(self.skipped);
+        writer.u64(self.revision).offset(self.resent_end);
+        writer.u8(self.repeats_deletions.into());
+        writer.u64(self.count).u8(self.has_loss.into());
         writer.finish()
     }
 
@@ -95,16 +100,34 @@ impl Remainder {
                 offset: reader.offset()?,
             },
             end: reader.offset()?,
+            revision: reader.u64()?,
             resent_end: reader.offset()?,
+            repeats_deletions: reader.bool()?,
             count: reader.u64()?,
-            skipped: reader.u64()?,
+            has_loss: reader.bool()?,
         })
     }
 
-    /// Takes the first `count` messages out. That must leave at least one.
-    pub(super) fn skip(&mut self, count: u64) {
-        self.count -= count;
-        self.skipped += count;
+    /// The size that counts against the bound of remainders.
+    pub(super) fn bytes(&self) -> usize {
+        OVERHEAD_BYTES + self.reason.len() + self.key.len() + self.next.topic.len()
+    }
+
+    /// The first offset of the remainder's partition. A deleted topic has lost all offsets.
+    fn log_start(&self, image: &Image) -> Offset {
+        let partition = image.partition(self.next.partition);
+        partition.map_or(self.end, |partition| partition.log_start)
+    }
+
+    /// Moves past `count` messages to `next`. Returns whether that is the end.
+    fn pass(&mut self, count: u64, next: Offset) -> bool {
+        self.has_loss &= next == self.next.offset;
+        self.next.offset = next;
+
+        // The range may also have messages that the link had skipped, for example as stale.
+        let is_finished = next >= self.end;
+        self.count = u64::from(!is_finished).max(self.count.saturating_sub(count));
+        is_finished
     }
 }
 
@@ -131,7 +154,7 @@ impl SetAside {
         link: &Running,
         parked: &[(Arc<Outgoing>, Cause)],
     ) -> Result<Option<Failure>, Failure> {
-        let mut room = self.bytes_max().saturating_sub(self.bytes(false));
+        let mut room = (self.bytes_max() / 2).saturating_sub(self.index.lock().remainder_bytes);
         let mut last_number = self.index.lock().last_number;
         let mut changed = BTreeMap::<u64, Remainder>::new();
         let mut open = BTreeMap::new();
@@ -154,7 +177,9 @@ impl SetAside {
 
             // After a restart or a rewind, a message may be one that the last remainder has passed.
             let mut remainder = match last {
-                Some(last) if last.end <= source.offset => last,
+                Some(last) if last.end <= source.offset && last.revision == self.link.revision => {
+                    last
+                }
                 _ => {
                     let new = Remainder {
                         number: last_number + 1,
@@ -162,11 +187,13 @@ impl SetAside {
                         reason: cause.reason.clone(),
                         next: source.clone(),
                         end: source.offset,
+                        revision: self.link.revision,
                         resent_end: link.feeds.resent_end(source.partition),
+                        repeats_deletions: link.restores.lock().is_resending,
                         count: 0,
-                        skipped: 0,
+                        has_loss: false,
                     };
-                    let Some(left) = room.checked_sub(new.encode().len() + OVERHEAD_BYTES) else {
+                    let Some(left) = room.checked_sub(new.bytes()) else {
                         obstacle = Some(no_room(record, &cause.reason));
                         break;
                     };
@@ -189,8 +216,8 @@ impl SetAside {
         Ok(obstacle)
     }
 
-    /// Stores new and changed remainders, which are sorted by number.
-    pub(super) async fn store_remainders(&self, remainders: Vec<Remainder>) -> Result<(), Failure> {
+    /// Stores changed remainders, and new ones in the order of their numbers.
+    async fn store_remainders(&self, remainders: Vec<Remainder>) -> Result<(), Failure> {
         /// The bytes after which one append takes no further remainder.
         const APPEND_BYTES: usize = 1 << 20;
 
@@ -211,16 +238,16 @@ impl SetAside {
             let guard = self.ownership.guard()?;
             let first = self.store.append(&guard, values.into_iter()).await?;
 
-            for (place, (remainder, value)) in (0..).zip(batch) {
-                self.index_remainder(remainder, first.plus(place), value.len());
+            for (place, (remainder, _)) in (0..).zip(batch) {
+                self.index_remainder(remainder, first.plus(place));
             }
         }
         Ok(())
     }
 
-    fn index_remainder(&self, remainder: Remainder, offset: Offset, value_bytes: usize) {
+    fn index_remainder(&self, remainder: Remainder, offset: Offset) {
         let mut index = self.index.lock();
-        let (key, next) = (&remainder.key, &remainder.next);
+        let Remainder { key, next, .. } = &remainder;
         if remainder.number > index.last_number {
             if index.last_remainders(key).next().is_none() {
                 self.counters.left_in_log(next, &remainder.reason);
@@ -229,7 +256,7 @@ impl SetAside {
             let stored = Stored {
                 number: remainder.number,
                 offset,
-                bytes: value_bytes + OVERHEAD_BYTES,
+                bytes: 0,
                 is_unfit: false,
             };
             index.add(key, &remainder.reason, stored);
@@ -271,7 +298,13 @@ impl SetAside {
         };
 
         due.retain(|remainder| remainder.next.offset < next);
-        let (records, advances) = select(&due, items, next);
+        let (mut records, advances) = select(&due, items, next);
+        let resent = records
+            .iter_mut()
+            .filter_map(|(record, is_resent)| is_resent.then_some(&mut record.body))
+            .collect();
+        Box::pin(restores::mark_outdated_deletions(link, resent)).await?;
+        let records: Vec<_> = records.into_iter().map(|(record, _)| record).collect();
 
         let mut values = SiteValues::default();
         for record in &records {
@@ -302,7 +335,7 @@ impl SetAside {
     pub(super) async fn advance_remainders(&self, retries: &mut Retries) -> Result<(), Failure> {
         let mut changed = Vec::new();
         let complete = retries.advances.extract_if(.., |_, one| one.open == 0);
-        for (number, advance) in complete {
+        for (number, advance) in complete.collect::<Vec<_>>() {
             let mut index = self.index.lock();
             let Some(mut remainder) = index.remainder(&advance.key, number).cloned() else {
                 continue;
@@ -310,14 +343,9 @@ impl SetAside {
 
             let ended = advance.ended.iter();
             let passed = ended.filter(|offset| **offset < advance.next).count() as u64;
-            remainder.next.offset = advance.next;
-            remainder.count = remainder.count.saturating_sub(passed);
-            remainder.skipped -= advance.skipped;
-
-            if advance.next >= remainder.end {
-                self.count_missing(&remainder);
-                retries.ended.push((advance.key, number));
-            } else if passed + advance.skipped > 0 {
+            if remainder.pass(passed, advance.next) {
+                self.finish(retries, remainder);
+            } else if passed > 0 {
                 changed.push(remainder);
             } else {
                 // A later run would only read the same range in vain.
@@ -327,16 +355,104 @@ impl SetAside {
         self.store_remainders(changed).await
     }
 
-    /// Counts the messages that the log no longer had, unless compaction may have replaced them.
-    fn count_missing(&self, finished: &Remainder) {
+    /// Ends a remainder that was read to its end. Counts the messages that the log no longer had, unless
+    /// compaction may have replaced them.
+    fn finish(&self, retries: &mut Retries, remainder: Remainder) {
         let image = self.node.image();
-        let topic = image.topic_by_id(finished.next.partition.topic);
-        let may_be_deleted = topic.is_none_or(|topic| self.node.topic_config(topic).cleanup.delete);
-        if finished.count > 0 && may_be_deleted {
-            let name = format!("the set-aside messages of {}", finished.key);
-            self.counters.skip(Skip::Retention, finished.count, &name);
+        let topic = image.topic_by_id(remainder.next.partition.topic);
+        let is_compacted = topic.is_some_and(|topic| self.node.topic_config(topic).cleanup.compact);
+        if !is_compacted {
+            self.count_lost(&remainder, remainder.count);
+        }
+        retries.ended.push((remainder.key, remainder.number));
+    }
+
+    fn count_lost(&self, remainder: &Remainder, count: u64) {
+        if count > 0 {
+            let name = format!("the set-aside messages of {}", remainder.key);
+            self.counters.skip(Skip::Retention, count, &name);
         }
     }
+
+    /// Ends the remainders that the log has lost whole. Of one that it has lost in part, only the first
+    /// message is known to be gone; [`SetAside::finish`] counts the others.
+    pub(super) async fn count_losses(&self, retries: &mut Retries) -> Result<(), Failure> {
+        let image = self.node.image();
+        let mut changed = Vec::new();
+        for remainder in self.index.lock().remainders() {
+            let log_start = remainder.log_start(&image);
+            if log_start <= remainder.next.offset
+                || retries.advances.contains_key(&remainder.number)
+            {
+                continue;
+            }
+
+            if log_start >= remainder.end {
+                self.count_lost(remainder, remainder.count);
+                retries
+                    .ended
+                    .push((remainder.key.clone(), remainder.number));
+            } else if !remainder.has_loss && remainder.count > 1 {
+                self.count_lost(remainder, 1);
+                changed.push(Remainder {
+                    count: remainder.count - 1,
+                    has_loss: true,
+                    ..remainder.clone()
+                });
+            }
+        }
+        self.store_remainders(changed).await
+    }
+
+    /// Takes the first message out of a remainder, for `link skip`.
+    pub(super) async fn skip_first_in_log(
+        &self,
+        link: &Running,
+        retries: &mut Retries,
+        mut remainder: Remainder,
+    ) -> Result<(), Failure> {
+        let image = self.node.image();
+
+        // The message that the operator means may be gone, and no later one must go in its place.
+        let is_gone = remainder.log_start(&image) > remainder.next.offset;
+        if is_gone && !remainder.has_loss && remainder.count > 1 {
+            remainder.count -= 1;
+            remainder.has_loss = true;
+            return self.store_remainders(vec![remainder]).await;
+        }
+
+        let next = after_first(link, &image, &remainder).await?;
+        if remainder.pass(1, next) {
+            self.finish(retries, remainder);
+            return Ok(());
+        }
+        self.store_remainders(vec![remainder]).await
+    }
+}
+
+/// Returns the offset after a remainder's first message, or its end if the log has none.
+async fn after_first(
+    link: &Running,
+    image: &Image,
+    remainder: &Remainder,
+) -> Result<Offset, Failure> {
+    if !link.selection.sends(&remainder.key) {
+        return Err(Failure::retry(format!(
+            "{} waits in the log and no longer matches --out, so it can be skipped only with --all",
+            remainder.key
+        )));
+    }
+
+    let mut from = remainder.next.clone();
+    while from.offset < remainder.end {
+        let (items, next) = read(link, image, from.clone(), remainder.end).await?;
+        let (records, _) = select(std::slice::from_ref(remainder), items, next);
+        if let Some((first, _)) = records.first() {
+            return Ok(first.source.offset.next());
+        }
+        from.offset = next;
+    }
+    Ok(remainder.end)
 }
 
 /// Returns the items of one read from `from` up to `end`, and the offset of the next read.
@@ -363,12 +479,13 @@ async fn read(
     Ok((items, scan.position()))
 }
 
-/// Picks the messages of the `due` remainders from the `items` of a read that has ended at `next`.
+/// Picks the messages of the `due` remainders from the `items` of a read that has ended at `next`. Each
+/// comes with whether it is resent. Those are marked, except for the deletions that follow a restore.
 fn select(
     due: &[Remainder],
     items: Vec<Item>,
     next: Offset,
-) -> (Vec<Outgoing>, BTreeMap<u64, Advance>) {
+) -> (Vec<(Outgoing, bool)>, BTreeMap<u64, Advance>) {
     let mut by_key = BTreeMap::new();
     for remainder in due {
         let advance = Advance {
@@ -376,7 +493,6 @@ fn select(
             next: next.min(remainder.end),
             open: 0,
             ended: Vec::new(),
-            skipped: 0,
         };
         by_key.insert(remainder.key.as_str(), (remainder, advance));
     }
@@ -392,17 +508,16 @@ fn select(
         if !(remainder.next.offset..remainder.end).contains(&source.offset) {
             continue;
         }
-        if advance.skipped < remainder.skipped {
-            advance.skipped += 1;
-            continue;
-        }
 
+        let is_resent = source.offset < remainder.resent_end;
+        let is_exempt = remainder.repeats_deletions && message.retain && message.payload.is_empty();
         let mut body = Body::Message(message);
-        if source.offset < remainder.resent_end {
+        if is_resent && !is_exempt {
             body.mark_resent();
         }
+
         advance.open += 1;
-        records.push(Outgoing {
+        let record = Outgoing {
             sequence: 0,
             source,
             timestamp_ms,
@@ -410,10 +525,13 @@ fn select(
             set_aside_as: Some(remainder.number),
             is_unfit: false,
             is_from_log: true,
-        });
+        };
+        records.push((record, is_resent));
     }
 
-    let advances = by_key.into_values();
-    let advances = advances.map(|(remainder, advance)| (remainder.number, advance));
-    (records, advances.collect())
+    let advances = by_key
+        .into_values()
+        .map(|(remainder, advance)| (remainder.number, advance))
+        .collect();
+    (records, advances)
 }
