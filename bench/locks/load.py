@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 
 from ..harness import targets, topics, wire
 from ..harness.clusters import MainstemCluster
@@ -41,12 +42,7 @@ LOADS = {
 
 @contextmanager
 def running(program: CountedProgram, load: Load) -> Iterator[list[Any]]:
-    settings = (
-        f"--set=mainstem.io.shards={CORES}",
-        f"--set=mainstem.scheduler={load.scheduler}",
-        # Otherwise the node chooses it some seconds after the first publish, and that change visits every partition.
-        "--set=mqtt.history.compression=gzip",
-    )
+    settings = (f"--set=mainstem.io.shards={CORES}", f"--set=mainstem.scheduler={load.scheduler}")
     home, binary = program.work / "nodes", str(program.path)
     server: Any = (MainstemCluster if load.nodes > 1 else targets.Mainstem)(home, binary, settings)
     try:
@@ -70,7 +66,9 @@ def count(program: CountedProgram, load: Load, passes: int) -> tuple[list[Lock],
             if load.is_echoed:
                 device.exchange([subscribe(name, 1)], wire.SUBACK)
         consumer = None if load.is_echoed else stack.enter_context(closing(assigned(nodes[0].kafka_port)))
-        # The first pass resolves routes and fills caches.
+        # The first passes resolve routes and fill caches.
+        publish(devices, consumer)
+        wait_for_compression(nodes[0].kafka_port)
         publish(devices, consumer)
         for node in nodes:
             program.begin(node.pid)
@@ -82,6 +80,17 @@ def count(program: CountedProgram, load: Load, passes: int) -> tuple[list[Lock],
         time.sleep(time.monotonic() - began)
         idled = {pid: program.events(pid) for pid in loaded}
     return [lock for pid in loaded for lock in program.locks(pid, loaded[pid], idled[pid])], passes * DEVICES
+
+
+def wait_for_compression(port: int) -> None:
+    """A node chooses it some seconds after the first publish, and that change takes locks for every partition."""
+    admin = AdminClient({"bootstrap.servers": f"127.0.0.1:{port}"})
+    resource = ConfigResource(ResourceType.TOPIC, TOPIC)
+    deadline = time.monotonic() + LIMIT_S
+    while admin.describe_configs([resource])[resource].result(LIMIT_S)["mqtt.history.compression"].value != "gzip":
+        if time.monotonic() > deadline:
+            raise ClientError(f"{TOPIC} got no compression")
+        time.sleep(0.5)
 
 
 def assigned(port: int) -> Consumer:
