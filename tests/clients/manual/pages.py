@@ -258,8 +258,20 @@ mosquitto_pub -q 1 -t sensors/kitchen -m '{"celsius": 31.5, "battery": {"volts":
 mosquitto_pub -q 1 -t sensors/cellar -m '{"celsius": 12, "battery": {"volts": 2.2}}'
 mainstem topic produce orders --value 'a seal for pump-7'
 """,
-    then="cat orders.jsonl sensors.csv",
-    prints=[r"battery\.volts=3\.1", "a seal for pump-7", r"sensors/cellar.*,12\b"],
+    before={"mosquitto_sub": "eventually sensors/cellar mainstem mqtt retained"},
+    then="""
+cat orders.jsonl sensors.csv
+"$PYTHON" -c 'import duckdb; print(duckdb.read_parquet("readings/*/*").select("mqtt_topic, celsius, volts").fetchall())'
+""",
+    edits={"python3 parquet.py": '"$PYTHON" program.py'},
+    prints=[
+        r"battery\.volts=3\.1",
+        "a seal for pump-7",
+        r"sensors/cellar.*,12\b",
+        r'^sensors/kitchen \{"celsius": 31\.5,',
+        "^topic=sensors/cellar qos=1 .*published_at=",
+        r"\('sensors/cellar', 12\.0, 2\.2\)",
+    ],
 )
 
 TROUBLESHOOTING = Page(
