@@ -179,8 +179,9 @@ pub(crate) async fn mark_outdated_deletions(
             }
             knows_retained = true;
         }
-        let latest = view.latest_retained(&message.topic).await;
-        let latest = latest.map_err(|_| unknown())?;
+        let Ok(latest) = view.latest_retained(&message.topic).await else {
+            return Err(unknown());
+        };
         if latest.is_some_and(|(value, _)| !value.message.payload.is_empty()) {
             body.mark_resent();
         }

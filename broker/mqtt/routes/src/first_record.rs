@@ -34,9 +34,7 @@ const FIRST_BATCH: Read = Read {
 
 /// Starts the task that examines the partitions that this node leads.
 pub(crate) fn start(core: &Arc<Core>) {
-    // A choice would outrank the node's default.
-    let has_default = core.config.topic.history_compression().is_some();
-    if has_default || core.node.is_gateway() {
+    if core.node.is_gateway() {
         return;
     }
 

@@ -87,8 +87,8 @@ impl Host {
             ) => {
                 tracing::error!(
                     partition = %spec.name, %error,
-                    "this replica has lost records; unless another one has them, the partition \
-                     continues behind a gap"
+                    "this replica may have lost records; unless another one has them, the \
+                     partition continues behind a gap"
                 );
                 options.on_loss = if matches!(error, LogError::ActiveSegmentLost(_)) {
                     OnLoss::Salvage
